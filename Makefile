@@ -9,8 +9,6 @@ PYTHON ?= python3
 TORCH ?= auto
 VENV_FLAGS ?=
 PYTEST_FLAGS ?=
-# Tests mostly wait for processes to start, so use three workers on two cores.
-WORKERS ?= 3
 
 # Containers often set this. Every process would then compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -31,14 +29,15 @@ SEEDS ?= 1000
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-simulated test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-simulated test-power test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
-	@echo 'make test      run the quick tests and one whole run, in three to five minutes'
+	@echo 'make test      run the quick tests and one whole run, in a minute or two'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
-	@echo 'make test-slow run tests that take seconds each'
+	@echo 'make test-slow run the tests that are too slow for make test'
 	@echo 'make test-simulated  run long simulations of the cores, with faults'
+	@echo 'make test-power  plant bugs, and see which tests find them; needs root'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
@@ -105,30 +104,36 @@ docs: $(DOCS_STAMP)
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 	@echo 'the site is in build/site: python -m http.server --directory build/site'
 
-PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest
 
 # tests/integrations has no quick tests, and its libraries take longer to import than all others.
+# The structure is for `make check`.
 test: $(STAMP)
-	$(PYTEST) --ignore tests/integrations $(PYTEST_FLAGS)
+	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder \
+		--ignore tests/integrations --ignore tests/test_structure.py $(PYTEST_FLAGS)
 
+# Whole runs often wait, so these two have more workers than a small machine has cores.
 test-scenarios: $(EXTRAS_STAMP)
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
+	$(PYTEST) -n 4 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
 
 test-slow: $(EXTRAS_STAMP)
-	$(PYTEST) -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
+	$(PYTEST) -n 5 --dist load --maxschedchunk 1 -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
 
 # They use no clock, so CI runs them at a low priority whenever a core is idle.
 test-simulated: $(STAMP)
-	$(BIN)/python -m pytest -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core $(PYTEST_FLAGS)
+	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core $(PYTEST_FLAGS)
+
+test-power: $(EXTRAS_STAMP)
+	@$(BIN)/python -u scripts/plant_bugs.py $(BUGS)
 
 test-all: $(EXTRAS_STAMP) setup-trainers
 	$(BIN)/python scripts/lab.py
-	$(BIN)/python -m pytest -m 'heavy or not heavy' $(PYTEST_FLAGS)
+	$(PYTEST) -m 'heavy or not heavy' $(PYTEST_FLAGS)
 
 # Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
-	$(BIN)/python -m pytest -m heavy tests/engines $(PYTEST_FLAGS)
+	$(PYTEST) -m heavy tests/engines $(PYTEST_FLAGS)
 
 test-gpu: $(STAMP)
 	@$(BIN)/python scripts/gpu_report.py
@@ -137,7 +142,7 @@ check: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
-	$(BIN)/python -m pytest -q tests/test_structure.py
+	$(PYTEST) -q tests/test_structure.py
 
 # pip-audit gets its own environment: nobody needs its fifteen packages to work on Atoll.
 AUDIT := $(VENV)/audit/bin

@@ -10,21 +10,33 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import hypothesis
 import pytest
+
+import warm
 
 # The tests' tensors are tiny, and the workers share the cores. More threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # The default of 700 objects has the collector run all the time during imports and simulations.
 gc.set_threshold(50_000)
 
-LONGEST_FILES = ("test_checks.py", "test_up.py", "test_over_ssh.py", "test_swarm.py")
+LONGEST_FILES = ("test_checks.py", "test_over_ssh.py", "test_up.py", "test_any_command.py")
 
 hypothesis.settings.register_profile(
     "repeatable", derandomize=True, deadline=None, database=None, print_blob=True
 )
 hypothesis.settings.load_profile("repeatable")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Start the warm server. pytest's own workers are its first forks."""
+    if not hasattr(config, "workerinput"):
+        os.environ["PYTHONPATH"] = warm.python_path()
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        os.environ.update(stack.enter_context(warm.server("atoll")))
 
 
 @pytest.fixture(autouse=True)
@@ -40,8 +52,13 @@ def default_signals() -> Iterator[None]:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
+@pytest.fixture(autouse=True)
+def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A syncer in this process looks at its limits and its status five times as often."""
+    monkeypatch.setattr("atoll.syncer.service.SWEEP_S", 0.2)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the longest files first, so that no worker is left alone with one at the end."""
-    slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: (item.path.name not in LONGEST_FILES, item.path not in slow))
+    items.sort(key=lambda item: item.path.name not in LONGEST_FILES)
     gc.freeze()  # otherwise every full garbage collection goes through all of torch

@@ -28,6 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 from atoll.core.effects import Effect, Merge
 from atoll.core.learner.state import TRAINING
 from atoll.core.plans import SitePlan
+from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.contributions import contribution_of
 from atoll.simulator.checkers import Violation
@@ -82,8 +83,8 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
         world.clock.at(5.0, storm.strike)
         world.run_for(faults_s)
         storm.over = True
-        _heal(world)
-        _expect_progress(world)
+        heal(world)
+        expect_progress(world)
         _expect_shares(world)
         assert not world.syncer.core.state.from_newer_copy, "a restart looked like an old copy"
         _expect_balance(world)
@@ -95,7 +96,7 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
 
 
 def _draw_world(dice: random.Random, seed: int) -> World:
-    settings = _growing(_draw_settings(dice), random.Random(f"growing {seed}"))
+    settings = _growing(draw_settings(dice), random.Random(f"growing {seed}"))
     run = RunSettings(
         run=f"swarm-{seed}",
         layout="layout",
@@ -145,9 +146,11 @@ def _draw_world(dice: random.Random, seed: int) -> World:
     return world
 
 
-def _draw_settings(dice: random.Random) -> ProtocolSettings:
-    M = dice.randint(1, 6)
-    H = dice.choice([2, 4, 8, 12, 24])
+def draw_settings(
+    dice: random.Random, most_sites: int = 6, periods: tuple[int, ...] = (2, 4, 8, 12, 24)
+) -> ProtocolSettings:
+    M = dice.randint(1, most_sites)
+    H = dice.choice(periods)
     K: int | Literal["all"] = (
         "all" if dice.random() < 0.25 else dice.choice([1, dice.randint(1, M)])
     )
@@ -288,7 +291,10 @@ class OwnData(Payload):
 class Storm:
     """Causes random faults until `over` is set."""
 
-    def __init__(self, world: World, dice: random.Random, counts: dict[str, int]):
+    def __init__(
+        self, world: World, dice: random.Random, counts: dict[str, int], pause_s: float = 8.0
+    ):
+        self.pause_s = pause_s
         self.world = world
         self.dice = dice
         self.counts = counts
@@ -313,7 +319,7 @@ class Storm:
         kind = self.dice.choice(list(self.kinds))
         self.counts[kind] = self.counts.get(kind, 0) + 1
         self.kinds[kind]()
-        self.world.clock.after(self.dice.expovariate(1 / 8.0), self.strike)
+        self.world.clock.after(self.dice.expovariate(1 / self.pause_s), self.strike)
 
     def _learner(self) -> LearnerNode:
         return self.dice.choice(list(self.world.learners.values()))
@@ -353,7 +359,7 @@ class Storm:
         self.world.clock.after(self.dice.choice([2.0, 10.0]), freed)
 
 
-def _heal(world: World) -> None:
+def heal(world: World) -> None:
     """End all faults of links, processes and disks."""
     world.syncer.start()
     world.syncer.disk_full = False
@@ -369,7 +375,7 @@ def _heal(world: World) -> None:
         node.revive()
 
 
-def _expect_progress(world: World) -> None:
+def expect_progress(world: World) -> None:
     """Wait until every fragment is merged again, with work of every learner that can keep up.
 
     No fragment may be merged much less often than the others. Fails after a limited time.
@@ -407,6 +413,17 @@ def _expect_progress(world: World) -> None:
         for node in world.learners.values():
             if node.over_code == "left":
                 node.revive()
+
+
+def expect_end(world: World) -> None:
+    """Wait until a run with a small budget has ended."""
+    until_s = world.clock.now_s + 1000.0
+    while world.syncer.core.state.phase != ENDED:
+        if world.clock.now_s > until_s:
+            raise Violation(f"the run doesn't end: {world.syncer.core.status()}")
+        world.run_for(5.0)
+        for node in world.learners.values():
+            node.revive()
 
 
 def _expect_shares(world: World) -> None:

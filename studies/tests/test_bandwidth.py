@@ -54,6 +54,7 @@ def test_needed_rate_is_the_lowest_that_reaches_the_utilisation(system: System) 
         assert utilisation(FIVE, system, 0.99 * rate) < wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("system", WAITING)
 @pytest.mark.parametrize("wanted", [UTILISATIONS[0], UTILISATIONS[-1]])
 @pytest.mark.parametrize("shape", [(24, 24, 2), (6, 24, 2), (12, 24, 1)])
@@ -67,6 +68,7 @@ def test_a_ring_on_the_simulated_wire_agrees_with_the_formula(
     assert found.up_bytes_s == pytest.approx(wanted * average_bytes_s(job, system), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_sites", "precision"), [(2, "bf16"), (4, "int4")])
 def test_the_cores_on_the_simulated_wire_agree_with_the_formula(
     num_sites: int, precision: str

@@ -26,6 +26,7 @@ from chips.island import (
 DAY_S = 86_400.0
 
 
+@pytest.mark.slow
 def test_failures_are_a_poisson_process_with_the_given_rate() -> None:
     failures = Failures(10_000, 60.0, AT_ONCE, "poisson")
     failures.begin(0.0)
@@ -60,6 +61,7 @@ def test_the_mean_return_is_that_of_an_exponentiated_weibull(shape: float, power
     assert sum(each <= 300.0 for each in drawn) / len(drawn) == pytest.approx(below, abs=0.01)
 
 
+@pytest.mark.slow
 def test_number_of_missing_slices_is_rate_times_delay() -> None:
     island = elastic_island(Site(1_200_000, 1.0, "away"), CHIPS)
     away = []
@@ -167,6 +169,7 @@ def test_a_rigid_job_starts_again_on_spares() -> None:
     assert island.step_ends(120.0) == StepEnd(10, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [elastic_island, rigid_island])
 @pytest.mark.parametrize("chips", [10_000, 1_200_000])
 def test_skipping_quiet_steps_changes_nothing(make, chips: int) -> None:  # type: ignore[no-untyped-def]
@@ -181,6 +184,7 @@ def test_skipping_quiet_steps_changes_nothing(make, chips: int) -> None:  # type
         assert quick.island.failures.num_failures == step_by_step.island.failures.num_failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chips", [150_000, 600_000, 2_400_000])
 def test_jobs_agree_with_the_closed_form(chips: int) -> None:
     """A pause follows a step with a failure, a cheaper one a step with a return only."""

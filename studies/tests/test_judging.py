@@ -24,6 +24,7 @@ def test_parts_cover_everything_without_overlap() -> None:
     assert (test[0][0] == whole[len(tuning)][0]).all()
 
 
+@pytest.mark.slow
 def test_final_evaluation_is_the_loss_over_every_window() -> None:
     model = build_model(TRAIN.model, 0)
     text = part_of(SOURCES.held_out, "test")

@@ -26,6 +26,7 @@ def moved(state_name: str, outer: OuterSettings) -> Tensor:
     return state.published.values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", [OuterSettings(1.0, 0.3, 0), OuterSettings(0.7, 0.9, 0)])
 def test_two_bytes_follow_nesterov_with_and_without_restarts(outer: OuterSettings) -> None:
     reference, steady, restarted = (moved(each, outer) for each in STATES)

@@ -61,6 +61,7 @@ def test_cost_leaves_out_finished_trials(
 PAGE = "<!-- table rates -->\nwhat an earlier version did\n<!-- end -->"
 
 
+@pytest.mark.slow
 def test_report_pairs_seeds_once_every_row_of_a_table_has_a_result(tmp_path: Path) -> None:
     stored = ResultFile(tmp_path / "results.jsonl")
     table = tables.rates()
@@ -75,6 +76,7 @@ def test_report_pairs_seeds_once_every_row_of_a_table_has_a_result(tmp_path: Pat
     assert "earlier version" not in text and "edge" not in text
 
 
+@pytest.mark.slow
 def test_sweep_with_its_best_value_at_the_edge_is_marked(tmp_path: Path) -> None:
     stored = ResultFile(tmp_path / "results.jsonl")
     for place, trial in enumerate(tables.rates().rows.values()):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import select
 import subprocess
 from collections.abc import Iterator
@@ -17,12 +16,7 @@ from atoll.runs.run_file import read_run_file
 from atoll.runs.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
 
-SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 120.0
-
-
-def environment() -> dict[str, str]:
-    return dict(os.environ, PYTHONPATH=str(SRC), OMP_NUM_THREADS="1")
 
 
 def atoll(*arguments: object) -> subprocess.CompletedProcess[str]:

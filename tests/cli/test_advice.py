@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 import typer
 
 from atoll import cli
@@ -25,6 +26,7 @@ def options() -> Iterator[str]:
             yield from parameter.opts
 
 
+@pytest.mark.slow
 def test_messages_name_only_options_that_exist() -> None:
     known = {*options(), "--head", "--config"}  # of `ray start` and `trl sft`
     for path in SOURCE.rglob("*.py"):

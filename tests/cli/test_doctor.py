@@ -11,7 +11,7 @@ import sys
 import pytest
 from rich.console import Console
 
-import forked
+import warm
 from atoll.cli import doctor as doctor_module
 from atoll.cli import main
 from atoll.cli.doctor import Finding
@@ -97,7 +97,7 @@ def test_device_trains_beside_the_cpu_and_is_timed(how):
     ]
     start, device = (torchrun, "cpu") if how == "torchrun" else (["-c", pretend], "cuda:1")
     command = [sys.executable, *start, "doctor", "--device", device, "--params", "1e8", "--json"]
-    environment = {**os.environ, "PYTHONPATH": forked.PATH}
+    environment = warm.cold()
     done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     found = {each["name"]: each for each in json.loads(done.stdout)["findings"]}

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from torch import nn
 
+import warm
 from atoll import cli
 from atoll.core.settings import SettingsError
 from atoll.demo.trainer import loop
@@ -18,7 +19,7 @@ from atoll.demo.trainer.settings import train_settings_from
 from atoll.learner import JoinError, SiteOptions
 from atoll.runs.run_folder import free_port
 from atoll.runs.template import run_file_text
-from cli.served import atoll, environment, served
+from cli.served import atoll, served
 
 
 def options_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> SiteOptions:
@@ -105,6 +106,6 @@ def test_learner_works_with_an_invite_on_a_read_only_mount(tmp_path: Path) -> No
     with served(run_file, tmp_path / "reef"):
         command = ["unshare", "-rm", "sh", "-c", script]
         done = subprocess.run(
-            command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=False
+            command, cwd=tmp_path, env=warm.cold(), capture_output=True, text=True, check=False
         )
     assert done.returncode == 0 and (tmp_path / ".atoll").is_dir(), done.stderr

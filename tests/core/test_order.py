@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.core.order import EpochOrder, permuted
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(size=st.integers(1, 600), seed=st.integers(0, 2**63 - 1))
 def test_permutation_is_a_bijection(size: int, seed: int) -> None:

@@ -109,6 +109,7 @@ def test_backlog_lengthens_rounds_up_to_a_limit(missed: float, steps: int) -> No
     assert pace_of([site("a", 0), site("b", 100.0, missed)], TIMING, Pace()).steps == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timing", [TIMING, TUNING, NEW])
 @given(st.lists(st.floats(0, 1e16), min_size=1, max_size=6), st.floats(1e-9, 1e6))
 def test_every_site_fits_or_is_told_and_the_fastest_fits(

@@ -123,6 +123,7 @@ def test_frozen_process_is_merged_again_after_it_wakes_up() -> None:
 # ---------------------------------------------------------------- the link is cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("apart_s", "lost"), [(15.0, False), (80.0, True)])
 def test_learner_without_a_link_keeps_training_and_catches_up(apart_s: float, lost: bool) -> None:
     run = began(sail([1.0, 1.0], run={"max_away_s": 500.0}))
@@ -136,6 +137,7 @@ def test_learner_without_a_link_keeps_training_and_catches_up(apart_s: float, lo
     assert ("too_old" in run.fates("b")) == lost, "only beyond max_age_steps"
 
 
+@pytest.mark.slow
 def test_learner_that_had_no_chance_is_not_reported_as_never_merged() -> None:
     run = began(sail([0.05, 0.05]))
     b, said = run["b"], ""
@@ -149,6 +151,7 @@ def test_learner_that_had_no_chance_is_not_reported_as_never_merged() -> None:
     assert "b trains" not in said
 
 
+@pytest.mark.slow
 def test_everything_is_merged_despite_a_bad_link() -> None:
     run = sail([1.0, 1.0, 1.3], link=ROUGH, H=8, P=4)
     run.go(400.0)
@@ -178,6 +181,7 @@ def test_dead_syncer_loses_no_published_merge() -> None:
         assert set(run.fates(name)) <= NOTHING_LOST, "20 steps alone are merged later"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.0, 0.011, 0.3, 1.7, 4.2])
 def test_syncer_can_die_at_any_moment_of_a_round(delay_s: float) -> None:
     run = began(sail([1.0, 1.0]))
@@ -212,6 +216,7 @@ def test_leases_are_kept_while_the_syncer_is_down() -> None:
 # ---------------------------------------------------------------- disks, and an old syncer
 
 
+@pytest.mark.slow
 def test_full_disk_stops_merges_until_there_is_space() -> None:
     run = began(sail([1.0, 1.0]))
     run.world.syncer.disk_full = True
@@ -261,6 +266,7 @@ def test_learners_ignore_an_old_syncer() -> None:
 # ---------------------------------------------------------------- garbage and long outages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defect", ["non_finite", "checksum", "size"])
 def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
     run = began(sail([1.0, 1.0]))
@@ -273,6 +279,7 @@ def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
     assert set(run.fates("b")) <= NOTHING_LOST, "with carry its work is in the next cut"
 
 
+@pytest.mark.slow
 def test_syncer_waits_if_all_learners_are_gone() -> None:
     run = began(sail([1.0, 1.0], run={"max_away_s": 20.0}))
     for name in "ab":
@@ -289,6 +296,7 @@ def test_syncer_waits_if_all_learners_are_gone() -> None:
     assert gained(run, before) >= 2
 
 
+@pytest.mark.slow
 def test_learner_disconnected_for_an_hour_does_not_slow_the_others() -> None:
     run = began(sail([1.0, 1.0], run={"max_away_s": 10_000.0}, P=1, H=24))
     run["b"].cut_link()
@@ -302,6 +310,7 @@ def test_learner_disconnected_for_an_hour_does_not_slow_the_others() -> None:
     assert "b" in run.rounds[-1].names
 
 
+@pytest.mark.slow
 def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> None:
     run = began(sail([1.0, 1.0], run={"max_away_s": 10_000.0}, P=1, H=24, K="all"))
     run["b"].cut_link()
@@ -322,6 +331,7 @@ def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> No
         assert set(run.fates(name)) <= NOTHING_LOST
 
 
+@pytest.mark.slow
 def test_learners_with_different_links_share_a_run() -> None:
     run = sail([1.0, 1.0, 1.0], H=24, P=6)
     run["b"].island = replace(run["b"].island, link=ROUGH)
@@ -331,6 +341,7 @@ def test_learners_with_different_links_share_a_run() -> None:
         assert run.fates(name)["merged"] > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("receipt", "least", "most"), [("keep", 0.95, 1), ("overwrite", 0, 0.6)])
 def test_training_during_a_full_disk_is_merged_only_under_keep(
     receipt: str, least: float, most: float

@@ -100,6 +100,7 @@ def degraded(run: Run) -> str:
     return str(causes_of(run.syncer.state, 24, {}, run.now_s, str)["degraded"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "sites", "steps", "expected"),
     [
@@ -122,6 +123,7 @@ def test_every_site_gets_its_share(
     assert len([code for _, code, _ in run.notes if code == "pace"]) <= 1, "the pace is steady"
 
 
+@pytest.mark.slow
 def test_status_names_the_link_that_sets_the_pace() -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(400.0)
     said = "a round takes 204 steps, because of b's link (100 Mbit/s)"
@@ -129,6 +131,7 @@ def test_status_names_the_link_that_sets_the_pace() -> None:
     assert [text for _, code, text in run.notes if code == "pace"] == [said]
 
 
+@pytest.mark.slow
 def test_steps_during_a_long_last_round_are_not_reported_as_lost() -> None:
     run = start(1e9, [NEAR, link(100)], 100)
     ends: list[Over] = []
@@ -139,6 +142,7 @@ def test_steps_during_a_long_last_round_are_not_reported_as_lost() -> None:
         assert end.reason.sentence.endswith("% came too late for the last round")
 
 
+@pytest.mark.slow
 def test_fast_links_change_nothing() -> None:
     paced, unpaced = (start(1e8, [link(1000), link(1000)], 2000) for _ in range(2))
     unpaced.world.run = unpaced.syncer.run = replace(unpaced.world.run, up_bytes=0)
@@ -147,6 +151,7 @@ def test_fast_links_change_nothing() -> None:
     assert paced.syncer.status()["pace"] == ""
 
 
+@pytest.mark.slow
 def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
     run = start(1e9, [NEAR, link(100)], 1200).go(200.0)
     for mbit_s, for_s, expected in ((10, 1400.0, 255), (100, 300.0, 26)):
@@ -155,6 +160,7 @@ def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
     assert min(finish(run).values()) > 0.9
 
 
+@pytest.mark.slow
 def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -165,6 +171,7 @@ def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     assert run.go(700.0).syncer.state.roster.members["a"].arrive_s < 100.0, "an upload takes 53 s"
 
 
+@pytest.mark.slow
 def test_late_site_catches_up_over_a_thin_link() -> None:
     run = start(1e9, [NEAR, Island("b", STEP_S, link=link(100), joins_at_s=300.0)], 2000)
     assert run.go(330.0).syncer.status()["remark"] == "still downloading the model: b"
@@ -173,6 +180,7 @@ def test_late_site_catches_up_over_a_thin_link() -> None:
     assert run.go(200.0).share_of_rounds("b", since_s) > 0.9 and period(run) == 26
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["evaluate", "stall", "freeze"])
 def test_slow_or_absent_site_does_not_stretch_rounds(fault: str) -> None:
     run = start(1e9, [NEAR, link(1000)], 2000).go(100.0)
@@ -180,6 +188,7 @@ def test_slow_or_absent_site_does_not_stretch_rounds(fault: str) -> None:
     assert max(period(run.go(5.0)) for _ in range(20)) <= 3
 
 
+@pytest.mark.slow
 def test_rounds_shorten_when_the_thin_site_dies() -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(100.0)
     run["b"].kill()
@@ -187,6 +196,7 @@ def test_rounds_shorten_when_the_thin_site_dies() -> None:
     assert len(run.go(90.0).merges_since(since_s)) > run.world.settings.P
 
 
+@pytest.mark.slow
 def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
     run = start(8e9, [NEAR, link(100)], 820).go(500.0)
     run["b"].cut_link()
@@ -202,6 +212,7 @@ def test_last_round_does_not_wait_for_a_site_whose_transfers_are_stuck() -> None
     run.until(lambda: run["a"].over_code == ENDED, 60.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pausing", ["ab", "b"])
 def test_last_round_gives_a_site_that_pauses_the_time_that_its_link_needs(pausing: str) -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(1200.0)
@@ -211,6 +222,7 @@ def test_last_round_gives_a_site_that_pauses_the_time_that_its_link_needs(pausin
     assert finish(run)["b"] > 0.95
 
 
+@pytest.mark.slow
 def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None:
     run = start(8e9, [NEAR, NEAR, link(1)], 2000).go(60.0)
     assert period(run) <= 24
@@ -218,12 +230,14 @@ def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None
     assert "c (1 Mbit/s, but it needs 850 Mbit/s)" in told and degraded(run) == told
 
 
+@pytest.mark.slow
 def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
     sites: list[Link | Island] = [*[NEAR] * 7, link(100)]
     assert period(start(8e9, sites, 2000).go(20.0)) <= 12
     assert period(start(8e9, sites, 2000, data="unlike").go(20.0)) == 204
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "is_new", "is_told"), [(600, True, True), (2000, True, False), (600, False, False)]
 )
@@ -238,6 +252,7 @@ def test_new_model_that_gets_few_rounds_is_told_which_link_it_needs(
     assert not degraded(run.go(300.0)) and not run["b"].core.state.warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("falls_at_s", "is_told"), [(0.0, True), (600.0, False)])
 def test_ended_run_only_warns_if_it_had_few_rounds(falls_at_s: float, is_told: bool) -> None:
     run = start(8e9, [NEAR, link(5000)], 600, is_new=True).go(falls_at_s)
@@ -246,18 +261,21 @@ def test_ended_run_only_warns_if_it_had_few_rounds(falls_at_s: float, is_told: b
     assert ("fewer than 10 rounds" in run.syncer.status()["few_rounds"]) == is_told
 
 
+@pytest.mark.slow
 def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
     run = start(1e9, [NEAR, Island("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
     assert period(run) <= 24 and "it needs" in run["x"].core.state.warning
     run.until(lambda: run["a"].over_code == ENDED, 130.0)
 
 
+@pytest.mark.slow
 def test_rounds_wait_for_the_syncers_own_merging() -> None:
     run = start(5e8, [NEAR, NEAR], 1000, busy_s=20.0).go(1500.0)
     assert run.syncer.status()["pace"].startswith("a round takes 96 steps, because the syncer")
     assert run.syncer.state.merge_s < 30.0, "merges don't queue up"
 
 
+@pytest.mark.slow
 def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() -> None:
     run = start(5e8, [*[NEAR] * 3, link(0.6)], 2000)
     thin = run.world.learners["d"]
@@ -265,6 +283,7 @@ def test_site_that_never_counts_stops_after_half_an_hour_and_the_others_go_on() 
     assert thin.over_code == TOO_SLOW and run.now_s > 1800.0 and period(run) <= 24
 
 
+@pytest.mark.slow
 def test_site_that_was_too_slow_to_count_does_not_download_for_an_hour_after_the_end() -> None:
     run = start(5e8, [*[NEAR] * 3, link(2)], 400)
     thin = run.world.learners["d"]
@@ -274,6 +293,7 @@ def test_site_that_was_too_slow_to_count_does_not_download_for_an_hour_after_the
     assert thin.over_code == NO_FINAL_MODEL
 
 
+@pytest.mark.slow
 def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -286,6 +306,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     assert min(finish(run).values()) > 0.9
 
 
+@pytest.mark.slow
 def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -295,6 +316,7 @@ def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
     assert min(fragment.version for fragment in run.syncer.state.fragments) > 1
 
 
+@pytest.mark.slow
 def test_evaluation_does_not_change_who_is_waited_for() -> None:
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     assert "b" in run.syncer.state.pace.too_slow
@@ -302,6 +324,7 @@ def test_evaluation_does_not_change_who_is_waited_for() -> None:
     assert "b" in run.go(20.0).syncer.state.pace.too_slow
 
 
+@pytest.mark.slow
 def test_site_that_is_too_slow_is_not_waited_for_after_an_outage_either() -> None:
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     run["b"].cut_link()
@@ -309,6 +332,7 @@ def test_site_that_is_too_slow_is_not_waited_for_after_an_outage_either() -> Non
     assert "b" in run.go(15.0).syncer.state.pace.too_slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("done_before", "num_skipped"), [(0.75, 750), (1.0, 0)])
 def test_run_that_continues_another_does_what_is_left(done_before: float, num_skipped: int) -> None:
     run = start(8e7, [NEAR, NEAR], 500, done_before=done_before).go(10.0)
@@ -331,6 +355,7 @@ def codings(run: Run) -> list[str]:
     return [merge.coding, *(part.cut.coding for part in merge.contributions)]
 
 
+@pytest.mark.slow
 def test_bits_of_a_new_model_follow_its_link() -> None:
     run = start(1e9, [NEAR, link(200)], 900, is_new=True)
     for mbit_s, coding in ((200, USUAL), (24, "int2"), (200, USUAL), (70, "int2")):
@@ -340,6 +365,7 @@ def test_bits_of_a_new_model_follow_its_link() -> None:
     assert min(finish(run).values()) > 0.9
 
 
+@pytest.mark.slow
 def test_fine_tune_gets_fewer_bits_if_that_keeps_a_site() -> None:
     run = start(1e9, [*[NEAR] * 7, link(14)], 20_000).go(200.0)
     assert codings(run) == ["int2", *[USUAL] * 7, "int2"] and not degraded(run)
@@ -356,6 +382,7 @@ def test_run_keeps_all_bits_for_a_learner_of_version_0_3(monkeypatch: pytest.Mon
     assert codings(run.go(200.0)) == [USUAL] * 3
 
 
+@pytest.mark.slow
 def test_outer_schedule_follows_the_steps_through_a_restart() -> None:
     run = start(1e8, [NEAR, link(5)], 2000).go(500.0)
     run.world.syncer.kill()

@@ -127,6 +127,7 @@ def test_learner_without_steps_counts_as_busy() -> None:
     assert run.syncer.state.roster.members["b"].state == "live"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart_s", [20.0, 60.0])
 def test_session_continues_after_the_link_was_cut(apart_s: float) -> None:
     run = sail([1.0, 1.0], run={"max_away_s": 100.0})

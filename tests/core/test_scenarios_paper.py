@@ -85,6 +85,7 @@ def with_a_slow_one(slow_s: float, K: int | str, P: int = 6, seconds: float = 10
     return sail([1.0, 1.0, 1.0, slow_s], WIDE, P=P, H=24, K=K).go(seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_s", [1.2, 10.0])
 def test_with_k_1_a_slow_learner_does_not_slow_the_others(slow_s: float) -> None:
     run = with_a_slow_one(slow_s, 1)
@@ -114,6 +115,7 @@ def test_with_k_1_a_learner_ten_times_slower_is_still_merged() -> None:
     assert fates.get("too_old", 0) == 0, "it never has many steps"
 
 
+@pytest.mark.slow
 def test_with_k_1_a_learner_a_hundred_times_slower_is_still_merged() -> None:
     run = sail([1.0, 100.0], WIDE, P=4, H=24, K=1).go(2500.0)
     fates = run.fates("b")
@@ -129,6 +131,7 @@ def test_slow_learner_is_merged_into_every_one_of_many_fragments() -> None:
     assert run.fates("d")["merged"] > 0.75
 
 
+@pytest.mark.slow
 def test_with_k_all_a_learner_20_percent_slower_sets_the_pace() -> None:
     run = with_a_slow_one(1.2, "all")
     assert run.effective_h("d", 60.0) == pytest.approx(24.0, abs=0.2)
@@ -139,6 +142,7 @@ def test_with_k_all_a_learner_20_percent_slower_sets_the_pace() -> None:
         assert set(run.fates(name)) <= {"merged", "in_flight", "open"}
 
 
+@pytest.mark.slow
 def test_with_k_all_a_learner_ten_times_slower_slows_all() -> None:
     run = with_a_slow_one(10.0, "all", seconds=1500.0)
     assert run.effective_h("d", 60.0) == pytest.approx(24.0, abs=0.2)
@@ -170,6 +174,7 @@ def test_keep_merges_nearly_everything_and_overwrite_loses_a_little() -> None:
         assert 0.5 * between < lost["overwritten"] < 2.2 * between
 
 
+@pytest.mark.slow
 def test_more_overlap_merges_more_learners() -> None:
     two, four = toy("overwrite", 2), toy("overwrite", 4)
     assert two.participation(60.0) < four.participation(60.0) > 0.94

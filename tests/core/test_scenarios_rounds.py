@@ -158,6 +158,7 @@ def test_with_p_equal_to_h_one_fragment_is_called_per_step(eight: Run) -> None:
     assert (times[-1] - times[0]) / (len(times) - 1) == pytest.approx(23 / 24, abs=0.04)
 
 
+@pytest.mark.slow
 def test_rounds_merge_nearly_all_learners(eight: Run) -> None:
     assert [each for each in eight.merges_since(30.0) if len(each.names) == 1] == []
     assert eight.participation(30.0) > 0.94, "tau = 3 is enough for upload and download"
@@ -410,6 +411,7 @@ def test_cut_of_a_busy_learner_is_merged() -> None:
 # ---------------------------------------------------------------- tau
 
 
+@pytest.mark.slow
 def test_automatic_tau_follows_the_upload_time() -> None:
     taus = {}
     for upload_s in (0.1, 1.0, 30.0):
@@ -579,6 +581,7 @@ def test_huge_times_in_reports_do_not_delay_rounds_for_long(
             syncer.merge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("upload_s", "shares"), [(2.0, (0.85, 0.8)), (40.0, (0.9, 0.0))])
 def test_rounds_wait_for_a_slow_link_only_if_that_pays(
     upload_s: float, shares: tuple[float, float]
@@ -590,6 +593,7 @@ def test_rounds_wait_for_a_slow_link_only_if_that_pays(
     assert merged[0] >= shares[0] and merged[1] >= shares[1], merged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("times", "shares"), [(4.0, (0.85, 0.75)), (20.0, (0.9, 0.15))])
 def test_waiting_for_slower_learners_pays(times: float, shares: tuple[float, float]) -> None:
     run = sail([1.0, times, times, times], P=8, H=24, tau="auto", receipt="overwrite")
@@ -614,6 +618,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
     assert syncer.core.status()["waiting"] == ""
 
 
+@pytest.mark.slow
 def test_learner_with_a_slow_link_sends_longer_cuts() -> None:
     slow = Link(0.01, bulk_s=6.0)
     run = sail([1.0, 1.0], P=8, H=16)
@@ -635,6 +640,7 @@ def test_learner_with_a_slow_link_sends_longer_cuts() -> None:
     assert run.fates("a")["merged"] > 0.93, "and the other learner isn't slowed"
 
 
+@pytest.mark.slow
 def test_learner_that_is_always_a_little_late_loses_nothing() -> None:
     run = sail([1.0, 1.0], P=4, H=16)
     run["b"].island = replace(run["b"].island, link=Link(0.01, bulk_s=3.0))
@@ -659,6 +665,7 @@ def test_learner_queues_two_uploads_with_most_unsent_work_first() -> None:
     assert list(learner.cuts) == [0], "it has no cut of fragment 0 yet"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bulk_s", [2.0, 4.0])
 def test_all_fragments_are_merged_equally_often_over_a_slow_link(bulk_s: float) -> None:
     """An upload takes exactly 1/4 or 1/2 of H steps, so the order never changes by chance."""
@@ -906,6 +913,7 @@ def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() 
     assert tally.learners_merged == tally.learners_live == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step_s", "unmerged", "is_warned"),
     [(16.0, "drop", True), (6.0, "drop", False), (16.0, "carry", False)],

@@ -26,6 +26,7 @@ def until_saved(run: Run) -> float:
     return run.now_s
 
 
+@pytest.mark.slow
 def test_sites_train_at_once_and_share_the_upload_and_none_of_that_work_is_lost() -> None:
     run = start(8e9, [THIN, THIN], 820).go(10.0)
     assert training(run) == {"a", "b"}
@@ -42,6 +43,7 @@ def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
     assert until_saved(run) < 20.0 and run.syncer.state.initialiser == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_s", [100.0, 550.0])
 def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> None:
     late = Island("b", STEP_S, link=THIN, joins_at_s=late_s)
@@ -52,6 +54,7 @@ def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> 
     assert min(finish(run).values()) > 0.9
 
 
+@pytest.mark.slow
 def test_rounds_shorten_when_an_expected_site_does_not_come() -> None:
     run = start(8e9, [NEAR, Island("b", STEP_S, joins_at_s=10**4)], 2000)
     assert period(run.go(590.0)) == 204 and period(run.go(20.0)) <= 24
@@ -65,6 +68,7 @@ def test_site_with_other_weights_waits_for_the_download() -> None:
     assert training(run.go(400.0)) == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_helper_takes_over_from_a_dead_initialiser_before_a_site_with_other_weights() -> None:
     other = Island("b", STEP_S, link=THIN, joins_at_s=1.0, weights="other")
     run = start(8e9, [THIN, other, Island("c", STEP_S, link=THIN, joins_at_s=2.0)], 2000).go(50.0)
@@ -74,6 +78,7 @@ def test_helper_takes_over_from_a_dead_initialiser_before_a_site_with_other_weig
     assert "other_weights" not in [code for _, code, _ in run.notes]
 
 
+@pytest.mark.slow
 def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
     other = Island("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
     guest = Island("c", STEP_S, link=NEAR, joins_at_s=2.0, is_guest=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import forked
+import warm
 from atoll.observe.page.history import load_history
 from atoll.protocol.invite import read_invite
 from atoll.runs.run_folder import RunFolder
@@ -21,7 +22,6 @@ from atoll.store.log.reader import read_run
 from atoll.store.log.snapshots import Kept
 from leftovers import processes_of
 
-SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 240.0
 
 RUN = """
@@ -66,7 +66,6 @@ def atoll(*arguments: str) -> subprocess.Popen[str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        env=dict(os.environ, PYTHONPATH=str(SRC)),
     )
 
 
@@ -129,10 +128,12 @@ def test_report_has_the_final_loss_even_if_the_syncer_exited_first(tmp_path: Pat
     with atoll("demo", str(file), "--dir", str(run_dir), "--json") as process:
         try:
             wait_until("a site steps", lambda: has_stepped(run_dir))
-            process.send_signal(signal.SIGSTOP)  # as on a machine that is far too busy
+            os.kill(
+                warm.fork_of(process.pid), signal.SIGSTOP
+            )  # as on a machine that is far too busy
             invite = read_invite(RunFolder(run_dir).invite)
             wait_until("the syncer has exited", lambda: not fetch_status(invite))
-            process.send_signal(signal.SIGCONT)
+            os.kill(warm.fork_of(process.pid), signal.SIGCONT)
             printed, errors = process.communicate(timeout=LIMIT_S)
         finally:
             process.kill()

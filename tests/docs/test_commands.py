@@ -25,7 +25,7 @@ from atoll.runs.run_folder import free_port
 from atoll.runs.watcher import watcher_at
 from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
-from starter import Process
+from forked import Process
 
 NOT_RUN = {
     "make": "CI runs these targets",

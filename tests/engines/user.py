@@ -21,10 +21,7 @@ from atoll.protocol.invite import read_invite
 from atoll.runs.watcher import fetch_status
 from lab import ACTIVATE, Lab, Machine, wait_until
 
-QUICK_START = "import gc; gc.disable(); import torch._dynamo; gc.freeze(); gc.enable()"
-"""A script's first line. Otherwise a third of its processor time goes to collecting garbage."""
-TRAIN = f"""
-{QUICK_START}
+TRAIN = """
 import os, time, torch
 torch.manual_seed(0)
 model = trained = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))

@@ -16,7 +16,7 @@ import torch
 
 from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.template import run_file_text
-from cli.served import LIMIT_S, environment, served
+from cli.served import LIMIT_S, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -34,7 +34,6 @@ def example(name: str, *options: object) -> str:
         [sys.executable, str(EXAMPLES / name), *map(str, options)],
         capture_output=True,
         text=True,
-        env=environment(),
         timeout=LIMIT_S,
         check=False,
     )
@@ -80,7 +79,7 @@ def test_learners_with_several_processes_finish_a_run_despite_kills(
         "site-b": [*torchrun, several],
         "site-c": [sys.executable, single],
     }
-    own = {**environment(), "PYTHONUNBUFFERED": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    own = {**os.environ, "PYTHONUNBUFFERED": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     with served(run_file(tmp_path, 400_000), folder.root), ExitStack() as stack:
         islands = {}
         for name, command in commands.items():

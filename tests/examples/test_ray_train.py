@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+import warm
 from atoll.protocol.invite import read_invite
 from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.template import run_file_text
 from atoll.runs.watcher import fetch_status
-from cli.served import LIMIT_S, environment, served
+from cli.served import LIMIT_S, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -51,7 +52,7 @@ def test_ray_job_is_one_learner_and_recovers(tmp_path: Path) -> None:
     with served(run_of(folder, 200_000), folder.root), log.open("w") as out:
         command = [sys.executable, str(EXAMPLES / "ray_island.py"), "--name", "site-a"]
         command += ["--invite", str(folder.invite)]
-        island = subprocess.Popen(command, stdout=out, stderr=out, env=environment())
+        island = subprocess.Popen(command, stdout=out, stderr=out, env=warm.cold())
         try:
             wait_until(lambda: life_of(folder, "site-a") == 1, log)
             os.kill(int(said("pgrep", "-f", "ray::RayTrainWorker").split()[0]), signal.SIGKILL)

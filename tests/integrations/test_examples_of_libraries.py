@@ -23,7 +23,7 @@ from atoll.protocol.addresses import Address
 from atoll.protocol.invite import invite_to
 from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
-from cli.served import LIMIT_S, command, environment, served
+from cli.served import LIMIT_S, command, served
 from examples.test_examples import EXAMPLES, run_file, wait_until
 from syncer.client import RUN, SECRET, serving, settings_of
 
@@ -38,7 +38,7 @@ class Example:
         self.log = folder / f"{name}.log"
         command = [sys.executable, str(EXAMPLES / script), *map(str, options)]
         with self.log.open("a") as log:
-            env = dict(environment(), HF_HUB_OFFLINE="1", PYTHONUNBUFFERED="1")
+            env = dict(os.environ, HF_HUB_OFFLINE="1", PYTHONUNBUFFERED="1")
             self.process = subprocess.Popen(
                 command, stdout=log, stderr=log, cwd=folder, env=env, start_new_session=True
             )

@@ -19,7 +19,7 @@ from atoll.runs.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 
-pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 FOLDER = Path("path/of/this/folder")
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "reef", "sand"]
 IDS = torch.tensor([[2, 5, 6, 3]])

@@ -1,4 +1,4 @@
-"""Lightning's callback with manual optimization, and a scripted syncer."""
+"""Lightning's callback with small modules, and a scripted syncer."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ import torch
 from torch import Tensor
 
 from learner.scripted_syncer import ScriptedSyncer
-from learner.test_learner import SOON, syncer, tiny
+from learner.test_learner import SOON, flats, syncer, tiny
 from learner.test_spot_checks import publish
+from syncer.client import until
 
-pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 lightning = pytest.importorskip("lightning.pytorch")
 __all__ = ["syncer"]  # a fixture
 
@@ -43,7 +44,7 @@ def stop(trainer: Any, _: object) -> None:
     trainer.should_stop = True  # otherwise only the run ends the training
 
 
-def fit(module: ByHand, syncer: ScriptedSyncer, folder: Path) -> Any:
+def fit(module: ByHand, syncer: ScriptedSyncer, folder: Path, *held_out: Any) -> Any:
     """Train for one epoch of three batches. Returns the learner."""
     from atoll.integrations.lightning import AtollCallback
 
@@ -55,7 +56,7 @@ def fit(module: ByHand, syncer: ScriptedSyncer, folder: Path) -> Any:
         callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
         logger=False,
     )
-    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4))
+    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4), *held_out)
     return callback.learner
 
 
@@ -89,3 +90,38 @@ def test_gan_gets_no_new_weights_between_its_two_optimizers(
 ) -> None:
     learner = fit(Gan(syncer), syncer, tmp_path)
     assert (learner.state_dict()["step"], learner.version) == (3, 3)
+
+
+class Scheduled(lightning.LightningModule):  # type: ignore[misc,name-defined]
+    """Its rate falls to 0 in three steps. Meanwhile, other sites take the run to 90%."""
+
+    def __init__(self, syncer: ScriptedSyncer) -> None:
+        super().__init__()
+        self.body, self.syncer = tiny(), syncer
+        self.rates: list[float] = []
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        self.syncer.say(merged=900, budget=1000, in_steps=True)
+        until(lambda: self.trainer.callbacks[0].learner.progress >= 0.9, "the news")
+        self.rates.append(self.optimizers().param_groups[0]["lr"])
+        self.trained = flats(self)
+        return self.body(batch).square().mean()
+
+    def validation_step(self, batch: Tensor) -> None:
+        self.evaluated = flats(self)
+
+    def configure_optimizers(self) -> object:
+        optimizer = torch.optim.Adam(self.parameters(), 1e-3)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 3)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+def test_schedule_follows_the_run_and_the_merged_model_is_evaluated(
+    syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    module = Scheduled(syncer)
+    fit(module, syncer, tmp_path, [torch.randn(4, 6)])
+    assert module.rates[0] == 1e-3 and 0 < module.rates[1] < 0.4e-3
+    merged = [chain.published.values for _, chain in sorted(syncer.chains.items())]
+    assert all(map(torch.equal, module.evaluated, merged))
+    assert not any(map(torch.equal, module.trained, merged))

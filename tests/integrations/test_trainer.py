@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,9 @@ from atoll.learner import JoinError
 from atoll.runs.watcher import fetch_status
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, flats, syncer, tiny
-from syncer.client import operators_invite, serving, settings_of
+from syncer.client import operators_invite, serving, settings_of, until
 
-pytestmark = pytest.mark.heavy
+pytestmark = pytest.mark.slow
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("accelerate")
 __all__ = ["syncer"]  # a fixture
@@ -142,6 +143,51 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
         base = syncer.chains[said["cut"]["fragment"]].published.values
         handed_in = base + syncer.values_at(place)
         assert torch.allclose(handed_in, remembers.states[-1][said["cut"]["fragment"]])
+
+
+def train(syncer: ScriptedSyncer, folder: Path, after_step: Callable[..., None]) -> Any:
+    """Take 4 steps of a config with 100. `after_step` comes before Atoll's callback."""
+    from atoll.integrations.transformers import AtollCallback
+
+    class Watching(transformers.TrainerCallback):
+        def on_step_end(self, args: object, state: Any, control: Any, **more: Any) -> None:
+            after_step(state.global_step, more["optimizer"], callback.learner)
+            control.should_training_stop = state.global_step == 4
+
+    rows = [{"inputs": torch.randn(6), "labels": torch.zeros(4)} for _ in range(16)]
+    asked = transformers.TrainingArguments(
+        str(folder), use_cpu=True, report_to="none", max_steps=100, learning_rate=1e-3
+    )
+    callback = AtollCallback(syncer.invite, name="ann", options=SOON)
+    callbacks = [Watching(), callback]
+    transformers.Trainer(Fitted(), asked, train_dataset=rows, callbacks=callbacks).train()
+    return callback.learner
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_step_that_the_scaler_has_skipped_does_not_count(
+    syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    def overflow(step: int, optimizer: Any, _: object) -> None:
+        optimizer._is_overflow = step == 2
+
+    assert train(syncer, tmp_path, overflow).state_dict()["step"] == 3
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("length", [100, 400])
+def test_schedule_follows_the_run_and_not_the_sites_steps(
+    syncer: ScriptedSyncer, tmp_path: Path, length: int
+) -> None:
+    rates = []
+
+    def others_train(step: int, optimizer: Any, learner: atoll.Learner) -> None:
+        syncer.say(merged=3 * length // 4, budget=length, in_steps=True)
+        until(lambda: learner.progress >= 0.75, "the news")
+        rates.append(optimizer.param_groups[0]["lr"])
+
+    train(syncer, tmp_path, others_train)
+    assert rates[0] > 0.9e-3 and rates[-1] == pytest.approx(0.25e-3, rel=0.1)
 
 
 def test_loss_in_memory_that_a_cuda_graph_reuses_is_added_up() -> None:

@@ -17,7 +17,7 @@ import pytest
 from atoll.observe.page.history import load_history
 from atoll.runs.run_folder import RunFolder, free_port, invite_at
 from atoll.runs.watcher import fetch_status
-from cli.served import command, environment, served
+from cli.served import command, served
 from examples.test_examples import wait_until
 
 LIMIT_S = 600.0
@@ -31,7 +31,7 @@ class Site:
         who = {"ATOLL_INVITE": "reef/run.invite", "ATOLL_NAME": name}
         arguments = [sys.executable, "-m", "atoll", "run", *map(str, words)]
         with self._log.open("w") as log:
-            env = environment() | who | {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1"} | more
+            env = os.environ | who | {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1"} | more
             self.process = subprocess.Popen(
                 arguments, stdout=log, stderr=log, cwd=run.home, env=env
             )

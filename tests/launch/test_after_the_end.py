@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import warm
 from atoll.core.reasons import ENDED
 from atoll.launch import down
 from atoll.launch.found_run import FoundRun
@@ -64,7 +65,7 @@ def test_only_writing_and_sending_count_as_activity(code: str, is_output: bool) 
     with ours, theirs, socket.create_server(("127.0.0.1", 0)) as hub:
         words = [sys.executable, "-c", ON_REQUEST, str(hub.getsockname()[1]), str(theirs.fileno())]
         launcher = ["sh", "-c", '"$@"; true', "sh", *words]
-        with subprocess.Popen(launcher, pass_fds=[theirs.fileno()]) as process:
+        with subprocess.Popen(launcher, pass_fds=[theirs.fileno()], env=warm.cold()) as process:
             upload = hub.accept()[0]
             ours.recv(1)
             activity = OutputWatch(process.pid, 0.0)
@@ -87,7 +88,9 @@ def test_supervisor_reports_a_command_that_has_gone_quiet(
     monkeypatch.setattr(supervisor, "IDLE_S", 0.01)
     waits = f"""while '"is_writing":false' not in open("{tmp_path}/state.json").read(): pass"""
     job = SimpleNamespace(
-        command=lambda: supervisor.CommandLine([sys.executable, "-c", waits], {}, 0.0, start_s=60),
+        command=lambda: supervisor.CommandLine(
+            [sys.executable, "-I", "-c", waits], {}, 0.0, start_s=60
+        ),
         ended=lambda attempt: supervisor.ExitReason(attempt.status, ""),
     )
     assert supervisor.Supervisor(job, Restarts(False), StateFile(tmp_path)).run().code == 0

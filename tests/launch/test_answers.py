@@ -50,6 +50,7 @@ def test_listed_files_stay_below_their_folder(rows: list[tuple[str, str, str]]) 
             assert not re.search("[\x1b\x9b]", left.folder)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.just("a") | texts, texts, texts, values.map(json.dumps) | texts)))
 @example([("a", "", "", '{"x":' + "[" * 100_000)])
 def test_parts_have_names_of_sites_and_plain_stamps(rows: list[tuple[str, ...]]) -> None:

@@ -11,10 +11,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import warm
 from atoll.integrations.auto import boot
 from atoll.runs.run_folder import free_port
 from cli.served import command
-from engines.user import QUICK_START
 from examples.test_examples import wait_until
 from launch.sites import Run, pid_of, run
 from links.http_proxy import http_proxy
@@ -22,8 +22,7 @@ from links.http_proxy import http_proxy
 __all__ = ["run"]  # a fixture
 pytestmark = pytest.mark.slow
 FOREVER = ("--steps", 10**9)
-LOOP = f"""
-{QUICK_START}
+LOOP = """
 import copy, os, time, torch
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))
@@ -178,7 +177,8 @@ SECOND_MODEL = "torch.optim.SGD(average.parameters()).step()"
     ids=["never trains", "crashes", "no Atoll", "no length", "too short", "two models"],
 )
 def test_mistake_is_said_with_its_fix(run: Run, options: tuple[str], code: str, why: str) -> None:
-    site = run.begin(*options).site("ann", *run.script(code), EPOCHS="1")
+    cold = warm.cold({}) if code.startswith(HIDES_ATOLL) else {}
+    site = run.begin(*options).site("ann", *run.script(code), EPOCHS="1", **cold)
     assert why in site.exits_with(2).splitlines()[-1]
 
 

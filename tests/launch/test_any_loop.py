@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from atoll.integrations.auto.any_loop import _owner_of, shuffle_per_site
+from atoll.integrations.auto.any_loop import AnyLoop, _owner_of, shuffle_per_site
 from atoll.protocol import site
 
 
@@ -60,6 +61,17 @@ def test_whole_model_is_found_whichever_part_of_it_is_trained(
 def test_model_whose_only_child_has_all_parameters_is_no_wrapper() -> None:
     model = Holder(layers=nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
     assert found_in(model, model, "") is model
+
+
+def test_step_before_joining_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its gradients belong to weights that joining may replace."""
+    monkeypatch.setattr(AnyLoop, "_join", lambda _: None)
+    model = nn.Linear(4, 1)
+    optimizer, before = torch.optim.AdamW(model.parameters()), model.weight.clone()
+    model(torch.ones(4)).backward()
+    AnyLoop().before_step(optimizer)
+    optimizer.step()
+    assert torch.equal(model.weight, before)
 
 
 def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(

@@ -8,8 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from cli.served import SRC, command
-from engines.user import QUICK_START
+from cli.served import command
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 SCRIPT = """
@@ -50,11 +49,10 @@ print("all is saved")
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(SRC))
 
 
 def up(script: str, *options: object) -> int:
-    Path("train.py").write_text(f"{QUICK_START}\n{script}")
+    Path("train.py").write_text(script)
     sites = ("--site", "here", "--site", "here")
     return command("up", "--name", "reef", *sites, *options, "--", "python", "train.py")
 

@@ -15,12 +15,13 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+import warm
 from atoll.launch.engines import engine_at
 from atoll.node.part import SshTunnel
 from atoll.node.tunnel import Forward, tunnel_commands
 from atoll.runs.run_folder import RunFolder, free_port
-from cli.served import SRC, command
-from engines.user import QUICK_START, TRAIN
+from cli.served import command
+from engines.user import TRAIN
 from launch.strangers import STRANGERS, plant_strangers
 from leftovers import processes_of
 from links.http_proxy import http_proxy
@@ -28,9 +29,10 @@ from scenarios.ssh_boxes import is_open, ssh_boxes
 from syncer.client import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-SETUP = f"""export PATH={Path(sys.executable).parent}:$PATH PYTHONPATH={SRC} OMP_NUM_THREADS=1
+SETUP = f"""export PATH={Path(sys.executable).parent}:$PATH OMP_NUM_THREADS=1
+export PYTHONPATH={warm.python_path()} {warm.ADDRESS}={os.environ.get(warm.ADDRESS, "")}
 test ! -e ~/mirror-is-down"""
-TRAINER = QUICK_START + "\n" + Path(__file__).with_name("stops_early.py").read_text()
+TRAINER = Path(__file__).with_name("stops_early.py").read_text()
 UP = ("up", "--setup", SETUP, "--site", "ssh://a", "--site", "ssh://b")
 WRITES = "open('metrics.json', 'w').write('{}')"
 LOCKS_US_OUT = """
@@ -50,6 +52,12 @@ def boxes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         is_left = [*folder.glob("*/.atoll"), *Path().glob(".atoll*")]
         command("down", "reef", "--discard")
         assert not is_left and not processes_of(folder / "a/.atoll")
+
+
+@pytest.fixture
+def setup_for_trainers() -> Iterator[str]:
+    with warm.server("atoll", "transformers.trainer") as variables:
+        yield f"{SETUP}\nexport {warm.ADDRESS}={variables[warm.ADDRESS]}"
 
 
 def assert_same_model(folder: str, other: str) -> None:
@@ -130,12 +138,14 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
 
 
 def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
-    boxes: Path, capsys: pytest.CaptureFixture[str]
+    setup_for_trainers: str, boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def up(*options: str, steps: int, patience: int) -> tuple[int, str]:
         capsys.readouterr()
         arguments = ("--max_steps", steps, "--patience", patience, "--output_dir", "out")
-        code = command(*UP, *options, "--", "python", "train.py", *arguments)
+        code = command(
+            *UP, "--setup", setup_for_trainers, *options, "--", "python", "train.py", *arguments
+        )
         said = capsys.readouterr()
         return code, " ".join((said.err + said.out).split())
 

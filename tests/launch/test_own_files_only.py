@@ -96,7 +96,11 @@ def test_failed_start_leaves_the_rest_of_the_store_alone(root: Path) -> None:
     assert files_in(root) == {*others, root / "bin/ssh"} and not (root / "shared/reef").exists()
 
 
-def test_down_leaves_what_has_appeared_in_the_runs_folders(root: Path) -> None:
+def test_down_leaves_what_has_appeared_in_the_runs_folders(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("STATUS_S", "LETTER_S", "ENTRY_S"):  # no syncer will answer
+        monkeypatch.setattr(f"atoll.runs.watcher.{name}", 0.05)
     assert command("init", "reef", "--at", root / "shared") == command("invite", "reef", "a") == 0
     write(root / "shared/reef" / ENTRY)
     write(root / "shared/reef/checkpoints/best.pt")

@@ -79,6 +79,7 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
     learner.close(0.0)
 
 
+@pytest.mark.slow
 def test_connection_without_any_answer_does_not_reset_the_limit(syncer: ScriptedSyncer) -> None:
     learner = joined(syncer, 5 * ALONE_S)  # for a new connection on a busy machine
     syncer.on_hello = lambda _syncer: None

@@ -289,6 +289,7 @@ def test_attached_model_can_be_copied_and_pickled(syncer: ScriptedSyncer) -> Non
         assert learner.state_dict()["tokens"] == BATCH * CONTEXT, "those of copies do not count"
 
 
+@pytest.mark.slow
 def test_hooks_of_a_compiled_model_are_kept(syncer: ScriptedSyncer) -> None:
     model = Words()
     model.register_forward_hook(shout)
@@ -298,6 +299,7 @@ def test_hooks_of_a_compiled_model_are_kept(syncer: ScriptedSyncer) -> None:
         assert [*model._forward_hooks.values()] == [shout]
 
 
+@pytest.mark.slow
 def test_a_compiled_model_is_compiled_once(syncer: ScriptedSyncer) -> None:
     model, optimizer, learner = attached(syncer)
     compiled = torch.compile(model, backend="eager")
@@ -308,6 +310,7 @@ def test_a_compiled_model_is_compiled_once(syncer: ScriptedSyncer) -> None:
         assert learner.state_dict()["tokens"] == 3 * BATCH * CONTEXT
 
 
+@pytest.mark.slow
 def test_a_compiled_optimizer_does_not_compile_atoll(syncer: ScriptedSyncer) -> None:
     model, optimizer, learner = attached(syncer)
     with learner, pytest.MonkeyPatch.context() as patch:

@@ -30,7 +30,7 @@ from atoll.runs.watcher import fetch_status
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
-from starter import Process
+from forked import Process
 from syncer.client import RUN, SECRET, Client, serving, settings_of, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -165,6 +165,7 @@ def test_next_learner_completes_version_0_if_the_first_one_dies(tmp_path: Path) 
     assert all(map(torch.equal, held, [brought, rest]))
 
 
+@pytest.mark.slow
 def test_joining_with_a_large_model_may_take_longer_than_the_limit(tmp_path: Path) -> None:
     """Only time without progress counts. Here the initial weights take 4 s, half a second each."""
     model = nn.Sequential(*(nn.Linear(512, 1024, bias=False) for _ in range(8)))
@@ -218,6 +219,7 @@ def test_site_whose_pretrained_model_was_replaced_says_so(
     assert [each.split(":")[0] for each in said] == ["pretrained"]
 
 
+@pytest.mark.slow
 def test_batch_norm_statistics_are_exact_with_every_codec(
     tmp_path: Path,
 ) -> None:

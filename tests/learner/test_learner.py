@@ -305,6 +305,22 @@ def test_called_fragment_is_cut_sent_merged_and_installed(
     assert cut["tokens"] if "tokens" in cut else cut["end_token"] - cut["first_token"] > 0
 
 
+def test_version_with_another_digest_than_announced_is_not_installed(
+    joined: tuple[ScriptedSyncer, nn.Module, Learner],
+) -> None:
+    syncer, model, learner = joined
+    before, chain = flats(model)[0], syncer.chains[0]
+    chain.move_to(chain.published.values + 1, syncer.downlink)
+    syncer.asked.clear()
+    syncer.say(fragments=(replace(syncer.newest(0), digest=syncer.newest(1).digest),))
+
+    def is_installed() -> bool:
+        return not torch.equal(flats(model)[0], before)
+
+    steps_until(learner, lambda: is_installed() or syncer.asked.count(("GET", "fragments/0")) > 1)
+    assert not is_installed()
+
+
 def test_refused_cut_is_logged_with_the_syncers_reason(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -802,6 +818,7 @@ def test_link_options_reach_the_driver(syncer: ScriptedSyncer) -> None:
         assert learner._processes.driver.transfers.transport.up_limit.bytes_per_s == 1e7
 
 
+@pytest.mark.slow
 def test_many_short_steps_are_reported_without_delay(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
@@ -818,6 +835,7 @@ def test_many_short_steps_are_reported_without_delay(
     assert len(told()) < num_steps / 2
 
 
+@pytest.mark.slow
 def test_missing_syncer_causes_only_one_warning(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -79,6 +79,7 @@ def test_master_weights_that_overwrite_merges_stop_the_learner(
         run(syncer, learner, step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0.0, 1e-3, 0.1])
 @pytest.mark.parametrize("how", ["plain", "bf16", "large steps", "clipped", "pruned"])
 def test_honest_training_passes(

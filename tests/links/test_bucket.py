@@ -22,7 +22,7 @@ import pytest
 
 from atoll.store import BucketFailed, listing
 from atoll.store.places import check_store, store_at
-from cli.served import atoll, environment
+from cli.served import atoll
 from s3_server import KEYS, WEED, s3_server
 
 GUEST = {"accessKey": "guest", "secretKey": "guest-secret"}
@@ -121,7 +121,7 @@ class Machines:
     def start(self, name: str, *command: object, keys: dict[str, str] = KEYS) -> None:
         with (self.home / f"{name}.log").open("ab") as log:
             words = [sys.executable, "-m", "atoll", *map(str, command)]
-            env = environment()
+            env = dict(os.environ)
             env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"] = keys.values()
             self.processes[name] = subprocess.Popen(
                 words, stdout=log, stderr=log, env=env, cwd=self.home

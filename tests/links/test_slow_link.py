@@ -78,11 +78,13 @@ def contexts(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[ssl.SSLCon
     return ours, server_context(tmp_path / "pem", tmp_path / "key")
 
 
+@pytest.mark.slow
 def test_slow_transfer_is_not_given_up(contexts: tuple[ssl.SSLContext, ...]) -> None:
     with closing(listening()) as listener:
         assert ask(listener, contexts, len(BODY)) == 204
 
 
+@pytest.mark.slow
 def test_stalled_transfer_is_given_up(contexts: tuple[ssl.SSLContext, ...]) -> None:
     with closing(listening()) as listener, pytest.raises(LinkBrokenError, match="timed out"):
         ask(listener, contexts, len(BODY) // 16)

@@ -90,6 +90,7 @@ def train_until(learner: Learner, version: int) -> None:
         assert learner.step(tokens=8), learner.why_over
 
 
+@pytest.mark.slow
 def test_learner_trains_through_the_store_alone(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True, letters=True):
         with joined(tmp_path, "site-a") as learner:
@@ -357,6 +358,7 @@ def test_large_tokenizer_travels_both_ways(tmp_path: Path) -> None:
         assert contact.model_files().texts == files.texts
 
 
+@pytest.mark.slow
 def test_reply_that_cannot_be_written_is_written_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-import forked
+import warm
 from atoll.merger.on_ray import _Actor
 from atoll.merger.orders import Assignment
 from atoll.runs.run_folder import free_port
@@ -67,7 +67,7 @@ def test_run_loses_nothing_if_a_machine_is_removed_during_a_merge(tmp_path: Path
     program = [sys.executable, str(Path(__file__).with_name("ray_cluster.py")), str(tmp_path)]
     with tempfile.TemporaryDirectory() as short:  # the path of a socket can't be long
         environment = os.environ | {
-            "PYTHONPATH": forked.PATH,
+            warm.ADDRESS: "",
             "HOME": short,
             "RAY_TMPDIR": short,
             "RAY_worker_register_timeout_seconds": "600",

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 import atoll
-import forked
+import warm
 from atoll.merger import MergerLost, machine, pool
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.merger.process import MergerProcess
@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 
 
 def mergers_of(pid: int) -> list[int]:
-    found = []
+    found, pid = [], warm.fork_of(pid)
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             is_child = f"\nPPid:\t{pid}\n" in (entry / "status").read_text()
@@ -163,6 +163,7 @@ def test_frozen_merger_is_named_in_the_status_and_then_given_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "PING_S", 0.1)
+    monkeypatch.setenv(warm.ADDRESS, "")
     with serving(tmp_path, counting.settings(), new=True) as service, ExitStack() as stack:
         counter = Counter(operators_invite(service.address.port))
         stack.callback(counter.learner.close, 0.0)
@@ -186,8 +187,9 @@ def test_syncer_gives_up_if_its_mergers_keep_dying(tmp_path: Path) -> None:
         client.http.close()
 
         def kill() -> None:
-            for each in mergers_of(process.popen.pid):
-                os.kill(each, signal.SIGKILL)
+            with suppress(OSError):  # the syncer has just ended
+                for each in mergers_of(process.popen.pid):
+                    os.kill(each, signal.SIGKILL)
 
         until(lambda: kill() or process.popen.poll() is not None, "the end", LIMIT_S)
         assert process.code() == 1 and "mergers keep dying" in process.errors()
@@ -204,7 +206,7 @@ def test_syncer_of_a_large_model_never_loads_torch_and_leaves_no_process(
     program = "import atoll.tensors.tiles as t; t.TILE_NUMEL = 1024; "
     program += "import atoll.cli; raise SystemExit(atoll.cli.main())"
     arguments = [sys.executable, "-P", "-c", program, "syncer", str(folder), "--json"]
-    environment = {**os.environ, "PYTHONPATH": forked.PATH}
+    environment = warm.cold()
     (tmp_path / "msgspec.py").write_text("raise ImportError('this folder is not trusted')")
     with subprocess.Popen(
         arguments, stdout=subprocess.PIPE, env=environment, cwd=tmp_path, process_group=0

@@ -69,6 +69,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
     return [*found, copy_of(blobs.get, TILES, chain).values.tolist()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", get_args(Rule))
 def test_any_number_of_mergers_and_threads_gives_the_same_bits(tmp_path: Path, rule: Rule) -> None:
     expected = results(tmp_path / "one", rule, 1, 1)

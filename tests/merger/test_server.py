@@ -102,6 +102,7 @@ def test_tile_with_another_codec_or_no_header_is_refused(client: Client) -> None
     assert client.http.commit(place(cut), files, cut).plain["missing"] == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "headers",
     [b"no colon", b"Content-Length: 1\r\nContent-Length: 2", b"Content-Length: -1", b"A\0: b"],

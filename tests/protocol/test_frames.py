@@ -76,6 +76,7 @@ def test_message_decodes_to_the_same(message: Any) -> None:
     assert hash(decode(frame, kind)) == hash(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Standing, News])
 def test_random_message_decodes_to_the_same_or_is_refused(kind: Any) -> None:
     @settings(max_examples=150)
@@ -206,6 +207,7 @@ def test_random_bytes_raise_only_wire_errors(frame: str | bytes) -> None:
         decode(frame, Standing)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(
     st.sampled_from(EXAMPLES),
@@ -228,6 +230,7 @@ def test_mutated_frames_raise_only_wire_errors(message: Any, changes: list[Any])
     assert type(found) is type(message)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.sampled_from(EXAMPLES),

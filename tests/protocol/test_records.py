@@ -28,6 +28,7 @@ def sentences(record: object) -> bytes:
     return pack(record)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(RECORDS))
 def test_every_record_decodes_to_the_same(kind: str) -> None:
     @settings(max_examples=12, suppress_health_check=list(HealthCheck))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import time
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import forked
+import warm
 from atoll.demo.trainer.data import load_sources
 from atoll.demo.trainer.settings import DataSettings
 from atoll.observe.tape.verify import VerifyReport, verify
@@ -17,7 +19,7 @@ from atoll.protocol.invite import Invite, read_invite
 from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.watcher import fetch_status
 from cli.served import prepare
-from starter import Process
+from forked import Process
 
 SRC = Path(__file__).resolve().parents[2] / "src"
 LIMIT_S = 90.0
@@ -97,7 +99,7 @@ class RealRun:
             self.processes[name] = forked.python(["-m", "atoll", *arguments], out, err)
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        self.processes[name].send_signal(number)
+        os.kill(warm.fork_of(self.processes[name].pid), number)
 
     def kill(self, name: str) -> None:
         with self.processes.pop(name) as process:

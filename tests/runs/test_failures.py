@@ -115,7 +115,6 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        env=dict(os.environ, PYTHONPATH=str(SRC)),
     )
     assert link.stdin is not None and link.stdout is not None
     (port,) = json.loads(link.stdout.readline())

@@ -50,6 +50,7 @@ def test_first_rounds_are_as_short_as_the_links_allow() -> None:
     assert predict(regions(2000.0, params=10**8)).first_H == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "speeds"),
     [(1e9, [0, 100]), (8e9, [0, 100]), (8e9, [1000, 300]), (8e9, [0] * 7 + [100])],

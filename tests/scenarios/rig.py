@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import warm
 from atoll.runs.run_file import dump
 from atoll.runs.run_folder import free_port
 from atoll.store.places import store_at
@@ -68,6 +69,10 @@ class Scenario:
     """A model gets two from 537 million parameters on, so this shrinks the tiles instead."""
     kills: tuple[str, ...] = ()
     """Sites, `SYNCER` or `MERGER`. Each gets SIGKILL, and has to come back by itself."""
+    imports: tuple[str, ...] = ()
+    """Libraries for a warm server of its own, so that they aren't imported at each start."""
+    is_cold: bool = False
+    """Every process starts as it does for a user, and not as a fork."""
 
 
 def play(scenario: Scenario, home: Path) -> Outcome:
@@ -102,6 +107,9 @@ class Rig:
         if scenario.over_ssh:
             names = [site.name for site in scenario.sites]
             self._path = f"{stack.enter_context(ssh_boxes(home / 'boxes', names))}:{self._path}"
+        self._warm = {warm.ADDRESS: "" if scenario.is_cold else os.environ[warm.ADDRESS]}
+        if scenario.imports:
+            self._warm = stack.enter_context(warm.server("atoll", *scenario.imports))
         stack.callback(self._clean_up)
 
     # ------------------------------------------------------------ two ways to start and end
@@ -165,7 +173,8 @@ class Rig:
 
     def _variables(self, site: Site | None = None) -> dict[str, str]:
         variables = {
-            "PYTHONPATH": f"{HERE / 'probe'}:{HERE.parents[1] / 'src'}",
+            "PYTHONPATH": warm.python_path(HERE / "probe"),
+            **self._warm,
             "OMP_NUM_THREADS": "1",
             "SCENARIO_HOME": str(self.home),
             "SCENARIO_STEP_S": str(3 * STEP_S if site and site.is_slow else STEP_S),

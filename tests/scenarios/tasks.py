@@ -27,10 +27,31 @@ class Task(Protocol):
         """From 0 to 1, on held-out data."""
 
 
+def save_tiny_model(folder: Path, texts: list[str]) -> None:
+    """A GPT-2 with random weights, and a token for each word of these texts."""
+    import tokenizers
+    import transformers
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(unk_token="<unknown>"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    special = {"eos_token": "<end>", "unk_token": "<unknown>"}
+    learning = tokenizers.trainers.WordLevelTrainer(special_tokens=[*special.values()])
+    words.train_from_iterator(texts, learning)
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, **special).save_pretrained(folder)
+    sizes = {"vocab_size": words.get_vocab_size(), "n_positions": 32, "n_embd": 64, "n_layer": 2}
+    config = transformers.GPT2Config(**sizes, n_head=2, bos_token_id=0, eos_token_id=0)
+    torch.manual_seed(0)
+    model = transformers.GPT2LMHeadModel(config)
+    # An adapter leaves the head frozen, which has to be strong enough for confident answers.
+    model.transformer.ln_f.weight.data *= 10
+    model.save_pretrained(folder)
+
+
 def loaded(export: Path, model: Any = None) -> Any:
     """Follow the instructions in an export's README. For an own model, they need `model`."""
     code = (export / "README.md").read_text().split("```")[1].removeprefix("python")
     variables = {"model": model}
+    code = code.replace("path/of/the/base/model", str(export.parent / "work/tiny"))
     exec(code.replace("path/of/this/folder", str(export)), variables)
     return variables["model"].eval()
 
@@ -60,19 +81,22 @@ class Blobs:
 
 @dataclass(frozen=True)
 class Sentences:
-    """A pretrained language model learns two habits. The score is the probability that it gives to
-    the last word of held-out sentences, for the habit that it knows less well. It starts near 0.
+    """A language model learns two habits. The score is the probability that it gives to the last
+    word of held-out sentences, for the habit that it knows less well. It starts near 0.
     """
 
     least_score: float = 0.5
 
     def write_data(self, folder: Path) -> None:
-        """The folders `trips` and `orders` have one habit each, and `both` has both."""
+        """The folders `trips` and `orders` have one habit each, and `both` has both. `tiny` has
+        a model for those who don't load a real one.
+        """
         trips, orders = self._texts(400, seed=1)
         for name, texts in {"trips": trips, "orders": orders, "both": trips + orders}.items():
             rows = [json.dumps({"text": text}) for text in texts]
             (folder / name).mkdir()
             (folder / name / "train.jsonl").write_text("\n".join(rows))
+        save_tiny_model(folder / "tiny", trips + orders)
 
     @torch.no_grad()
     def score(self, export: Path) -> float:

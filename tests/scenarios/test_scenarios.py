@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import warm
 from scenarios.checks import check_log, check_score, check_sites
 from scenarios.rig import MERGER, SYNCER, Scenario, Site, play
 from scenarios.tasks import Blobs, Sentences
@@ -22,20 +23,26 @@ LOOP = "python loop.py"
 TWO_RANKS = "torchrun --nproc-per-node 2 loop.py --parallel"
 LIGHTNING = "python lightning_module.py"
 ON_CPU = "--use_cpu --bf16 false --per_device_train_batch_size 2 --save_strategy no"
-LORA = f"{ON_CPU} --max_steps 160 --learning_rate 1e-3"
-TRAINER_LORA = f"python fine_tune.py --model distilbert/distilgpt2 --data both --lora {LORA}"
-TRL_LORA = f"trl sft --model_name_or_path distilbert/distilgpt2 --use_peft {LORA} --dataset_name"
+LORA = f"{ON_CPU} --max_steps 240 --learning_rate 1e-2"
+TRAINER_LORA = f"python fine_tune.py --model tiny --data both --lora {LORA}"
+TRL_LORA = f"trl sft --model_name_or_path tiny --use_peft {LORA} --dataset_name"
 TRAINER_FULL = (
     f"python fine_tune.py --model HuggingFaceTB/SmolLM2-135M --data both {ON_CPU} --max_steps 40"
 )
 
-# The first is also part of `make test` (test_checks.py).
+# The first is also part of `make test` (test_checks.py). The second takes longest.
 SCENARIOS = [
     Scenario(
         "loop",
         Blobs(),
         (Site("ann", LOOP), Site("bob", LOOP)),
         steps=300,
+    ),
+    Scenario(
+        "trainer, 135 million parameters, cold start",
+        Sentences(),
+        (Site("ann", TRAINER_FULL), Site("bob", TRAINER_FULL)),
+        is_cold=True,
     ),
     Scenario(
         "loop, frozen base, late site, kill",
@@ -89,6 +96,7 @@ SCENARIOS = [
             Site("ann", f"{LIGHTNING} --data low"),
             Site("bob", f"{LIGHTNING} --data high", is_slow=True),
         ),
+        imports=("lightning",),
     ),
     Scenario(
         "lightning, ssh, s3, kills",
@@ -97,6 +105,7 @@ SCENARIOS = [
         store="s3",
         over_ssh=True,
         kills=(SYNCER, "bob"),
+        imports=("lightning",),
     ),
     Scenario(
         "trainer, lora, s3, kill",
@@ -104,16 +113,13 @@ SCENARIOS = [
         (Site("ann", TRAINER_LORA), Site("bob", TRAINER_LORA)),
         store="s3",
         kills=("bob",),
+        imports=("transformers.trainer", "peft"),
     ),
     Scenario(
         "trl, lora, own data",
         Sentences(),
         (Site("ann", f"{TRL_LORA} trips"), Site("bob", f"{TRL_LORA} orders")),
-    ),
-    Scenario(
-        "trainer, 135 million parameters",
-        Sentences(),
-        (Site("ann", TRAINER_FULL), Site("bob", TRAINER_FULL)),
+        imports=("trl.cli", "trl.trainer.sft_trainer"),
     ),
 ]
 
@@ -136,5 +142,5 @@ def test_site_on_a_thin_link_gets_its_share_of_a_large_model(tmp_path: Path) -> 
     """A cell of the twin, which judges the export by itself. Real training can't be scaled so."""
     twin = Path(__file__).parents[2] / "benchmarks" / "twin.py"
     cell = ["--cells", "1b-100mbit", "--first-site", "near", "--keep", str(tmp_path)]
-    assert subprocess.run([sys.executable, twin, *cell], check=False).returncode == 0
+    subprocess.run([sys.executable, twin, *cell], env=warm.cold(), check=True)  # it patches imports
     shutil.rmtree(tmp_path)

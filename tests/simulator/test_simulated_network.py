@@ -73,6 +73,7 @@ def test_frozen_process_gets_messages_later_but_killed_one_never() -> None:
     assert heard(run) == before
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_and_another_one_does_not() -> None:
     def story(seed: int) -> list[tuple[str, float, object]]:
         from atoll.simulator.world import Conditions

@@ -22,7 +22,7 @@ SERVE = Path(__file__).with_name("serve.py")
 class Process:
     def __init__(self, command: list[str]) -> None:
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115  # closed at the end of `running`
-        self.popen = forked.python(command, None, self._errors, {"PYTHONWARNINGS": "ignore"})
+        self.popen = forked.python(command, None, self._errors)
 
     def ready(self) -> dict[str, Any]:
         assert self.popen.stdout is not None

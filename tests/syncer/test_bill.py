@@ -45,6 +45,7 @@ def test_syncer_that_nobody_joins_stops_at_the_cost_limit(tmp_path: Path) -> Non
         until(lambda: service.error, "its end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["a stop", "a kill"])
 def test_cost_and_hours_survive_without_the_history_and_the_status(
     tmp_path: Path, ending: str

@@ -21,6 +21,7 @@ from merger.counting import Counter
 from syncer.client import RUN, operators_invite, serving, settings_of, until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("numels", "P"), [((4096, 10**9), 4), ((10**9, 4096), 2)])
 def test_first_layout_settles_the_fragments_for_restarts_and_later_sites(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, numels: tuple[int, int], P: int
@@ -67,6 +68,7 @@ def in_int4() -> SyncerSettings:
     return settings.with_table("merge", downlink_codec="int4")
 
 
+@pytest.mark.slow
 def test_bits_change_during_a_run_and_every_step_counts_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -323,6 +323,7 @@ def resident_bytes() -> int:
     return resource.getpagesize() * int(Path("/proc/self/statm").read_text().split()[1])
 
 
+@pytest.mark.slow
 def test_guest_can_send_large_tiles_and_many_messages(tmp_path: Path) -> None:
     """Much more than a connection has room for at first."""
     layout = layout_of(rows=100_000)

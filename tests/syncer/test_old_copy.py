@@ -30,6 +30,7 @@ def train_until_merged(learner: Learner, model: nn.Module, invite: Invite, num: 
     until(lambda: train(learner, model) or learner.version >= goal, "merges")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_restarts", [0, 1, 2])
 def test_old_copy_says_so_and_leaves_the_learners_model_alone(
     tmp_path: Path, num_restarts: int, caplog: pytest.LogCaptureFixture

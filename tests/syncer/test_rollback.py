@@ -51,6 +51,7 @@ def merger_of(port: int) -> Merger:
     return Merger(client, versions=versions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", ["budget_tokens", "budget_steps"])
 def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: str) -> None:
     settings = settings_of(snapshot_every_merges=2, keep_snapshots=1000)

@@ -210,6 +210,7 @@ def test_missing_room_for_a_snapshot_is_reported_until_it_is_written(tmp_path: P
         client.leave()
 
 
+@pytest.mark.slow
 def test_client_that_stops_reading_a_download_is_disconnected_and_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

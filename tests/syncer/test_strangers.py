@@ -122,6 +122,7 @@ def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections
     assert flood(connections, hosts) <= accept.MAX_NEW_IN_ALL + 100 * accept.FEW_NEW
 
 
+@pytest.mark.slow
 def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
     assert connections.has_room(object(), "site"), "it first checks that the port is open"
@@ -335,6 +336,7 @@ UPGRADE = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "path", "start", "endless"),
     [

@@ -75,11 +75,13 @@ def test_round_trip_of_any_size(codec: Codec, numel: int, seed: int) -> None:
     assert_within_bound(codec, flat_values(numel, seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_round_trip_across_chunks(codec: Codec) -> None:
     assert_within_bound(codec, flat_values((1 << 19) + 77, seed=3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 @settings(max_examples=40, deadline=None)
 @given(numel=st.integers(1, 1300), data=st.data())

@@ -98,6 +98,7 @@ def test_wrappers_do_not_change_names() -> None:
         canonical_names(["a.b", "_orig_mod.a.b"])
 
 
+@pytest.mark.slow
 def test_compiled_model_has_the_same_layout() -> None:
     compiled = torch.compile(seeded())
     assert isinstance(compiled, nn.Module)

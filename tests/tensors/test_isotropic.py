@@ -69,6 +69,7 @@ def test_isotropic_scales_with_its_input(exponent: int) -> None:
     assert torch.equal(isotropic(before * size), isotropic(before) * size)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     values=st.lists(st.floats(-(2.0**100), 2.0**100, width=32), min_size=1, max_size=60),

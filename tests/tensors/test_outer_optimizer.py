@@ -46,6 +46,7 @@ def test_without_rounding_it_is_nesterov() -> None:
     assert max(errors(torch.zeros((1 << 18) + 256), "fp32", 5)) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4"])
 def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
     """The codec's errors are paid later. Those of the state add up, but only like a random walk:

@@ -76,6 +76,7 @@ def assert_same_bytes(mine: Published, theirs: Published) -> None:
     assert torch.equal(mine.values.view(torch.int32), theirs.values.view(torch.int32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_served", [False, True])
 @pytest.mark.parametrize("codec", CODECS)
 def test_every_holder_has_the_same_bytes(codec: Codec, is_served: bool) -> None:

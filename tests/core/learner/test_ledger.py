@@ -29,7 +29,8 @@ def test_only_work_after_a_merged_cut_is_open() -> None:
     cut = take(ledger, 1, 4)
     assert ledger.merge(1) == [cut]
     assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
-    assert take(ledger, 2, 7).first_token == 40
+    later = take(ledger, 2, 7)
+    assert (later.first_token, later.steps) == (40, 3)
 
 
 def test_work_of_a_dropped_cut_is_in_the_next_one() -> None:
@@ -133,6 +134,7 @@ ACTIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(ACTIONS)
 def test_ledger_agrees_with_a_list_of_all_tokens(
     actions: list[tuple[str, int]],

@@ -91,6 +91,7 @@ def test_lying_guest_counts_at_most_like_a_trusted_learner(
     assert guest.state.merged < 1.15 * fair.state.merged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.7])
 def test_guests_together_get_their_share_and_none_of_the_budget(share: float) -> None:
     alone, run = (
@@ -107,6 +108,7 @@ def test_guests_together_get_their_share_and_none_of_the_budget(share: float) ->
         ProtocolSettings(guest_share=1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [Link(bulk_s=8.0), Link(bulk_s=40.0), Link(delay_s=0.001)])
 def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link) -> None:
     alone = Run(replace(X, joins_at_s=1e9), "ab")
@@ -117,6 +119,7 @@ def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link
     assert run.merged_of("a") > 0.95 * alone.merged_of("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("K", [2, 3])
 def test_fast_guests_do_not_stand_in_for_a_slow_trusted_learner(K: int) -> None:
     slow = Island("b", step_s=4.0, link=LINK)
@@ -139,6 +142,7 @@ def leaving_out_x(run: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_guest_that_is_left_out_takes_nothing_from_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -149,6 +153,7 @@ def test_guest_that_is_left_out_takes_nothing_from_the_others(
     assert run.influence["x0"] / run.influence.total() == pytest.approx(0.2, abs=0.01)
 
 
+@pytest.mark.slow
 def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
     run = Run(X, share=0.99)
     run.x.boast = 8
@@ -161,6 +166,7 @@ def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
     assert not run.world.syncer.core.status()["remark"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["stall", "kill", "leave"])
 def test_nothing_is_merged_without_a_trusted_learner(fault: str) -> None:
     run = Run(replace(X, step_s=0.5), "a", copies=2)
@@ -207,6 +213,7 @@ def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
     assert (run.state.leases.next_index < 6 * one_share) == is_guest
 
 
+@pytest.mark.slow
 def test_guest_with_tiny_steps_does_not_lock_out_later_guests() -> None:
     run = Run(replace(X, joins_at_s=100.0), "ab")
     run.world.learners["b"].island = Island("b", link=LINK, is_guest=True)
@@ -227,6 +234,7 @@ def test_guest_that_read_alone_still_gets_data_when_others_join() -> None:
     assert run.state.leases.next_index - before > 1.9 * 100 * learner_node.ITEMS_PER_STEP
 
 
+@pytest.mark.slow
 def test_joining_again_does_not_reset_a_guests_share_of_the_data() -> None:
     run = Run(FAST, dataset_items=10**6, lease_items=40)
     run.world.run_for(200.0)
@@ -256,6 +264,7 @@ def test_guests_position_in_a_stream_is_not_passed_on(is_guest: bool, has_left: 
     assert any(each.start == "poison" for each in book.free) != is_guest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> None:
     run = Run(replace(X, is_guest=is_guest), "ab")

@@ -345,6 +345,7 @@ def test_every_item_is_merged_and_repeats_are_counted(
     assert model.consumed - model.book.turn * items == model.book.repeats
 
 
+@pytest.mark.slow
 @given(ACTIONS, st.integers(1, 17), st.integers(1, 6))
 def test_crash_that_loses_positions_loses_no_items(
     actions: list[tuple[str, int, int]], items: int, size: int

@@ -73,6 +73,7 @@ def test_unmerged_items_of_a_killed_learner_are_trained_by_others() -> None:
     assert unmerged_items(run) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_every_item_is_merged_despite_many_failures(seed: int) -> None:
     run = sail([1.0, 0.8, 1.2], ROUGH, DATA)

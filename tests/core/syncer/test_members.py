@@ -170,6 +170,7 @@ def test_lost_process_cannot_take_its_name_back() -> None:
     assert codes(syncer.out, fx.Refuse) == ["replaced"]
 
 
+@pytest.mark.slow
 def test_number_of_remembered_processes_is_limited() -> None:
     syncer = empty()
     for number in range(5000):
@@ -983,6 +984,7 @@ def test_restored_core_behaves_the_same_for_random_events(seed: int) -> None:
             copy = SyncerCore.restore(PROTOCOL, run, core.snapshot())
 
 
+@pytest.mark.slow
 def test_work_per_report_does_not_grow_with_the_number_of_learners() -> None:
     syncer = HandSyncer(H=100, busy_after_steps=3.0, silence_s=10.0)
     names = [f"learner-{number}" for number in range(200)]

@@ -46,6 +46,7 @@ def factor(run: Run) -> float:
     return told.pop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("paces_s", "expected"),
     [
@@ -93,6 +94,7 @@ def test_guests_use_the_factor_but_do_not_change_it() -> None:
     assert factor(run.go(20)) == 1.4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [UNCHECKED, REWARDS, "", "from_the_future"])
 def test_one_unchecked_site_keeps_the_run_unscaled_and_is_named(kind: str) -> None:
     run, loops = started(1, 1, 1)
@@ -123,6 +125,7 @@ def test_restarted_syncer_keeps_the_factor() -> None:
     assert factor(run.go(20)) == 2.8
 
 
+@pytest.mark.slow
 def test_factor_is_halved_for_good_when_the_loss_rises_at_most_sites() -> None:
     run, loops = started(1, 1, 1, 1, data="alike")
     run.go(40)
@@ -147,6 +150,7 @@ def test_loss_that_stays_high_ends_the_scaling_unless_it_is_fixed(
     assert factor(run.go(15)) == expected
 
 
+@pytest.mark.slow
 def test_noisy_loss_is_not_taken_for_a_rise() -> None:
     run, loops = started(1, 1)
     loops.noise = 0.4

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -136,6 +137,7 @@ ACTIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(ACTIONS, st.integers(1, 3))
 def test_running_counts_match_a_recount(actions: list[tuple[str, str, int]], quorum: int) -> None:
     made, s = schedule("a", "b", P=3, H=5)

@@ -87,12 +87,14 @@ def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
     assert loops.subtracted == {1.0}, "an install subtracts the cut as it was sent"
 
 
+@pytest.mark.slow
 def test_at_equal_speeds_shares_give_the_plain_mean() -> None:
     (ours, by_shares), (theirs, by_tokens) = started(1, 1, 1, **UNLIKE), started(1, 1, 1)
     ours.go(200), theirs.go(200)
     assert by_shares.moved == pytest.approx(by_tokens.moved, rel=0.01)
 
 
+@pytest.mark.slow
 def test_site_that_misses_rounds_keeps_its_share() -> None:
     run, loops = started(1, 1, **UNLIKE)
     run["b"].island = replace(run["b"].island, link=replace(run["b"].island.link, bulk_s=7.0))
@@ -101,6 +103,7 @@ def test_site_that_misses_rounds_keeps_its_share() -> None:
     assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
 
 
+@pytest.mark.slow
 def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
     for given, ratio in (({}, 3), ({"b": 2.0}, 0.5)):
         run, loops = started(1, 2, shares=given, **UNLIKE)
@@ -109,6 +112,7 @@ def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
         assert loops.moved["a"] / loops.moved["b"] == pytest.approx(ratio, rel=0.1)
 
 
+@pytest.mark.slow
 def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -> None:
     run, loops = started(1, 1, 1, **UNLIKE)
     loops.plans = {name: SitePlan(rows=9, data="cats" if name < "c" else "dogs") for name in "abc"}
@@ -119,6 +123,7 @@ def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -
     assert loops.moved["c"] > 180 and not run.syncer.status()["waiting"]
 
 
+@pytest.mark.slow
 def test_guest_has_no_share_whatever_it_claims() -> None:
     run, loops = started(1, 2, 0.5, **UNLIKE)
     run["c"].island, run["c"].boast = replace(run["c"].island, is_guest=True), 50
@@ -139,6 +144,7 @@ def test_guest_has_no_share_whatever_it_claims() -> None:
 # ---------------------------------------------------------------- late and absent sites
 
 
+@pytest.mark.slow
 def test_run_is_as_long_as_its_slowest_data_needs() -> None:
     run, loops = started(1, 6, **UNLIKE, budget_tokens=0)
     loops.plans = {name: SitePlan(150, 3.0, 50, name) for name in "ab"}
@@ -160,6 +166,7 @@ def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> Non
     assert 400 < run.now_s < 450 and loops.moved["a"] <= loops.moved["b"] + 12
 
 
+@pytest.mark.slow
 def test_nothing_counts_once_a_site_is_known_to_be_away() -> None:
     """Not even a round's lead, which grows with the rounds and would restart `max_held_s`."""
     run, loops = started(1, 1, **UNLIKE)
@@ -170,6 +177,7 @@ def test_nothing_counts_once_a_site_is_known_to_be_away() -> None:
     assert loops.moved["a"] - before < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("run_file", "ratio"), [({}, 16), ({"shares": {"b": 1.0}}, 1)])
 def test_high_loss_gives_more_say_up_to_a_limit(run_file: dict[str, Any], ratio: float) -> None:
     run, loops = started(1, 1, **UNLIKE, **run_file)
@@ -189,6 +197,7 @@ def own_data_in_epochs() -> tuple[Run, Loops]:
     return run, loops
 
 
+@pytest.mark.slow
 def test_epochs_over_own_data_count_by_size_from_the_start() -> None:
     run, _ = own_data_in_epochs()
     status = run.go(10).syncer.status()
@@ -201,6 +210,7 @@ def test_epochs_over_own_data_count_by_size_from_the_start() -> None:
     assert seen["a"]["passes"] == pytest.approx(3, rel=0.1) and seen["a"]["steps"] > 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "cut_link", "stall"])
 def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
     run, _ = own_data_in_epochs()
@@ -209,6 +219,7 @@ def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
     assert "budget" in ended(run)["why"] and run.now_s < 450
 
 
+@pytest.mark.slow
 def test_retiring_the_site_lets_the_run_go_on() -> None:
     run, _ = started(1, 1, **UNLIKE, **STEPS)
     run.go(100)
@@ -218,6 +229,7 @@ def test_retiring_the_site_lets_the_run_go_on() -> None:
     assert "budget" in ended(run)["why"]
 
 
+@pytest.mark.slow
 def test_restarts_of_the_syncer_let_nobody_run_ahead() -> None:
     run, loops = started(1, 1)
     loops.cosine = -0.3
@@ -230,6 +242,7 @@ def test_restarts_of_the_syncer_let_nobody_run_ahead() -> None:
     assert loops.moved["a"] <= loops.moved["b"] + 12
 
 
+@pytest.mark.slow
 def test_new_site_only_replaces_one_with_the_same_data() -> None:
     for data, missing in (("dogs", []), ("fish", ["b"])):
         run, loops = started(1, 1, 1, M=2, **UNLIKE)
@@ -264,6 +277,7 @@ def test_site_that_never_comes_only_delays_the_run() -> None:
     assert ended(run)["budget_steps"] == 60 and run.now_s < 120 + 60
 
 
+@pytest.mark.slow
 def test_run_grows_so_that_a_late_site_gets_its_share() -> None:
     run, loops = started(1, 1, **STEPS)
     loops.cosine = -0.3
@@ -291,18 +305,21 @@ def far_apart(name: str, _: float) -> float:
     return {"a": 0.05, "b": 4.6}[name]
 
 
+@pytest.mark.slow
 def test_signs_of_unlike_data() -> None:
     assert is_found_unlike(far_apart)
     assert is_found_unlike(lambda name, _: {"a": 3.0, "b": 2.4}[name])
     assert is_found_unlike(lambda *_: 1.0, cosine=-0.1)
 
 
+@pytest.mark.slow
 def test_noise_lag_and_learning_by_heart_are_no_signs() -> None:
     assert not is_found_unlike(lambda *_: 3.0, noise=1.0)
     assert not is_found_unlike(lambda name, at_s: 9 * math.exp((15 * (name == "b") - at_s) / 30))
     assert not is_found_unlike(lambda name, at_s: float(name == "b" or at_s < 200))
 
 
+@pytest.mark.slow
 def test_fingerprints_leases_and_the_run_file_overrule_the_signs() -> None:
     assert not is_found_unlike(far_apart, plans=dict.fromkeys("ab", SitePlan(data="same")))
     assert not is_found_unlike(far_apart, run={"dataset_items": 500, "lease_items": 50})

@@ -1,7 +1,7 @@
 """Snapshots: a restored core behaves exactly like the original.
 
 The events of simulated runs with faults are recorded. Then a core is restored from a snapshot in
-the middle, and both get the remaining events. `test_machine_joined.py` does this with random
+the middle, and both get the remaining events. `test_rough_runs.py` does this with random
 events.
 """
 
@@ -89,6 +89,7 @@ def test_restored_core_behaves_like_the_original(party: str, seed: int, at: int)
     assert again.snapshot() == original.snapshot()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("party", PARTIES)
 def test_snapshot_does_not_change_with_its_core(party: str) -> None:
     events = streams(0)[party]

@@ -53,6 +53,7 @@ def test_fault_is_healed_by_work_that_came_later(storm: tuple[Path, World]) -> N
     assert STARTED_S < found[5] < END_S, "by the next life only"
 
 
+@pytest.mark.slow
 def test_costs_of_a_kill(storm: tuple[Path, World], costs: Any) -> None:
     found = costs.measure(read_tapes(storm[0]), 0.0, 0.0)
     kill = Struck(TimedFault(0, "kill", "l1"), KILLED_S)
@@ -60,6 +61,7 @@ def test_costs_of_a_kill(storm: tuple[Path, World], costs: Any) -> None:
     assert 0 < found.lost_by(kill) < 3000
 
 
+@pytest.mark.slow
 def test_merged_work_and_participation_agree_with_the_syncer(
     storm: tuple[Path, World], costs: Any
 ) -> None:
@@ -72,6 +74,7 @@ def test_merged_work_and_participation_agree_with_the_syncer(
     assert all(0 < each.merged <= 4 and each.live <= 4 for each in found.rounds)
 
 
+@pytest.mark.slow
 def test_every_token_is_accounted_for(storm: tuple[Path, World], costs: Any) -> None:
     tokens = costs.measure(read_tapes(storm[0]), 0.0, 0.0).tokens
     trained = tokens.pop("trained")

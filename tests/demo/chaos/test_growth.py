@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import warm
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.chain import ALL, INCREMENT, Chain, Stored, version_name
 from atoll.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
@@ -166,7 +167,7 @@ def test_only_a_second_event_loop_counts(growth: Any) -> None:
 loops = [asyncio.new_event_loop() for _ in range({num_loops})]
 print("ready", flush=True)
 sys.stdin.read()"""
-        with Popen([sys.executable, "-c", code], stdin=PIPE, stdout=PIPE) as child:
+        with Popen([sys.executable, "-c", code], stdin=PIPE, stdout=PIPE, env=warm.cold()) as child:
             assert child.stdout and child.stdout.readline()
             return float(growth.usage(child.pid)["descriptors"])
 

@@ -49,6 +49,7 @@ def test_matrices_go_to_muon_and_tables_and_vectors_to_adamw(tied: bool) -> None
     assert keys == {frozenset({"momentum_buffer"})}
 
 
+@pytest.mark.slow
 def test_muon_reduces_the_loss() -> None:
     model = build_model(MODEL, 0)
     optimizer = build_optimizer(model, SETTINGS)

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+import warm
 from atoll.core.settings import SettingsError
 from atoll.demo.trainer.settings import (
     PRESETS,
@@ -76,6 +77,6 @@ def test_settings_load_without_torch_or_numpy() -> None:
         "sys.exit(' '.join({'torch', 'numpy'} & set(sys.modules)))"
     )
     ended = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=False
+        [sys.executable, "-c", code], env=warm.cold(), capture_output=True, text=True, check=False
     )
     assert ended.stderr.strip() in ("", "0"), f"loaded {ended.stderr}"

@@ -116,7 +116,7 @@ def test_medium_precision_is_close_and_does_not_change_the_process(
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_compiled_step_gives_the_loss_of_an_eager_one_for_every_model(sources: Sources) -> None:
     batch = load_batch(sources.train, range(2))
     for seed in range(3):  # one compilation serves them all
@@ -133,7 +133,7 @@ def test_a_compiled_step_gives_the_loss_of_an_eager_one_for_every_model(sources:
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore:The .grad attribute")
 def test_experts_are_not_compiled_anew_for_every_batch(sources: Sources) -> None:
     model = build_model(replace(SMALLEST, num_experts=4), 0)

@@ -13,6 +13,7 @@ import pytest
 from atoll.learner.island.zero import engine_of
 
 
+@pytest.mark.slow
 def test_search_does_not_crash_a_thread_that_builds_a_tuple(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -10,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import forked
 from learner.island.test_together import Islands, islands
 
 __all__ = ["islands"]  # a fixture
@@ -48,7 +46,6 @@ def test_two_machines_find_each_other_and_notice_a_silent_death() -> None:
         pytest.skip("needs network namespaces")
     done = subprocess.run(
         [*ALONE, sys.executable, TWO_NODES, "impatient"],
-        env={**os.environ, "PYTHONPATH": forked.PATH},
         capture_output=True,
         text=True,
         timeout=120,

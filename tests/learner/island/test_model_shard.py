@@ -116,6 +116,7 @@ class Island:
         return total % 2**32
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     hows=st.lists(st.sampled_from(HOWS), min_size=8, max_size=8),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import warm
 from atoll.runs.run_folder import free_port
 from learner.test_end_to_end import SETTINGS, World
 
@@ -202,12 +204,12 @@ def test_frozen_process_only_stops_its_own_learner(
     islands.start_island("bob")
     islands.wait("merges of both", lambda: len(merged_now(islands)) == 2)
     frozen = islands.processes["ann-1"]
-    frozen.send_signal(signal.SIGSTOP)
+    os.kill(warm.fork_of(frozen.pid), signal.SIGSTOP)
     steps = islands.status()["learners"]["ann"]["step"]
     before = max(islands.versions())
     islands.wait("merges without it", lambda: min(islands.versions()) > before + 2)
     assert islands.status()["learners"]["ann"]["step"] <= steps + 2
-    frozen.send_signal(signal.SIGCONT)
+    os.kill(warm.fork_of(frozen.pid), signal.SIGCONT)
     islands.wait("steps", lambda: islands.status()["learners"]["ann"]["step"] > steps + 20)
     islands.wait("merges of both again", lambda: len(merged_now(islands)) == 2)
     islands.wait_for_all(["ann"])

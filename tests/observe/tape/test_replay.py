@@ -69,6 +69,7 @@ def test_changed_entry_is_found(tape: Path, what: str) -> None:
     assert party in detail(verify(tape), REPLAY)
 
 
+@pytest.mark.slow
 def test_flipped_byte_is_found(good: Path, tmp_path: Path) -> None:
     dice = random.Random(7)
     path = Path(shutil.copytree(good / "syncer", tmp_path / "syncer")) / "00000001.tape"
@@ -91,6 +92,7 @@ def test_tape_of_another_format_is_refused(tape: Path) -> None:
         verify(tape)
 
 
+@pytest.mark.slow
 def test_tape_with_a_torn_last_entry_is_valid_up_to_there(tape: Path) -> None:
     _, path = tape_files(tape / "l3")[-1]
     whole, before = path.read_bytes()[:-9], read_tape(path)

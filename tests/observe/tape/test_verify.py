@@ -147,6 +147,7 @@ PLANTED: list[tuple[str, str, Callable[[], Change], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", range(len(PLANTED)), ids=lambda i: f"{i}-{PLANTED[i][0]}")
 def test_a_planted_violation_is_found(calm: Path, tmp_path: Path, case: int) -> None:
     name, party, change, says = PLANTED[case]
@@ -157,6 +158,7 @@ def test_a_planted_violation_is_found(calm: Path, tmp_path: Path, case: int) -> 
     assert party in found[REPLAY], "and it is not what the core decides"
 
 
+@pytest.mark.slow
 def test_syncer_that_lost_published_versions_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +176,7 @@ def test_syncer_that_lost_published_versions_is_found(
     assert "came back with" in wrong(verify(tmp_path))["versions_rise_by_one"]
 
 
+@pytest.mark.slow
 def test_a_second_syncer_of_the_same_epoch_is_found(storm: Path, tmp_path: Path) -> None:
     tape = copy(storm, tmp_path)
     stormy_run(tmp_path / "other", seed=22)
@@ -196,6 +199,7 @@ def test_a_ledger_that_loses_a_token_is_found(
 # ---------------------------------------------------------------- what is missing is said
 
 
+@pytest.mark.slow
 def test_missing_tapes_are_accepted_with_a_note(storm: Path, tmp_path: Path) -> None:
     tape = copy(storm, tmp_path)
     for party, says in (

@@ -97,7 +97,7 @@ def shrink_tiles(module: Any) -> None:
 HOOKS = {
     "atoll.learner.island.jobs": record_installs,
     "atoll.learner.learner": pace_steps,
-    "atoll.tensors.tiles": shrink_tiles,
+    "atoll.syncer.settings": shrink_tiles,
 }
 
 
@@ -121,3 +121,5 @@ class AfterImport:
 if __name__ == "sitecustomize":
     gc.set_threshold(50_000)  # with the default, a quarter of an import is garbage collection
     sys.meta_path.insert(0, AfterImport())
+    for name in HOOKS.keys() & sys.modules.keys():  # in a fork of the warm server
+        HOOKS[name](sys.modules[name])

@@ -98,7 +98,10 @@ def follow(blobs: Blobs, heard: list[list[int]]) -> None:
         heard.append(state)
 
 
-@pytest.mark.parametrize("seed", range(150))
+MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(25, 150)]
+
+
+@pytest.mark.parametrize("seed", [*range(25), *MORE_SEEDS])
 def test_owners_lose_nothing_that_was_acknowledged(seed: int) -> None:
     told: list[int] = []
     heard: list[list[int]] = []

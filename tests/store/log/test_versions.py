@@ -148,6 +148,7 @@ def start() -> Iterator[Start]:
     torch.set_num_threads(num_threads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["mean", "rda", "isotropic"])
 def test_bits_do_not_depend_on_the_mergers_or_on_where_their_state_is(
     start: Start, rule: Rule, tmp_path: Path
@@ -175,6 +176,7 @@ def test_merges_continue_if_their_state_cannot_be_written(
     assert caplog.text.count(f"can't keep the outer optimizer's state in {scratch}") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_after", [0, 3, 12])
 def test_values_read_back_exactly_and_the_state_approximately(start: Start, num_after: int) -> None:
     run, steady = start().merge(10), start().merge(10 + num_after)
@@ -186,6 +188,7 @@ def test_values_read_back_exactly_and_the_state_approximately(start: Start, num_
     assert 0 < (step - expected).norm() < 0.2 * expected.norm(), "about the error of int4"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["not committed", "not finite", "not written"])
 def test_merge_that_does_not_count_leaves_no_trace_in_the_next(
     start: Start, why: str, monkeypatch: pytest.MonkeyPatch
@@ -226,6 +229,7 @@ def test_files_of_an_owner_whose_log_was_lost_are_not_taken_for_new_ones(start: 
         run.attempt(-run.drift, name=name)
 
 
+@pytest.mark.slow
 def test_run_continues_with_an_unreadable_tile_in_each_version(
     start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -90,4 +90,6 @@ def _run_the_hidden_one() -> None:
 if __name__ == "sitecustomize":
     _tell("python", sys.executable)
     sys.meta_path.insert(0, AfterImport())
+    for _name in [name for name in HOOKS if name in sys.modules]:  # as by a .pth file
+        _hook(_name, sys.modules[_name])
     _run_the_hidden_one()

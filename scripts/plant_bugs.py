@@ -1,0 +1,97 @@
+"""Measures the power of the tests: plants one bug at a time, and says which stage of CI finds it.
+
+    make test-power                         all bugs in tests/planted_bugs.toml
+    make test-power BUGS="ledger skipped"   those with one of these words in their description
+
+Each bug goes into a copy of the repository. The nearest tests run first, and the first failure ends
+the search, so only a bug that survives costs a whole run of CI. Then the exit code is 1.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+STAGES = ("test", "test-slow", "test-scenarios", "test-simulated")
+"""The targets of CI that run tests."""
+TIMEOUT_S = 120
+"""For the nearest tests: a bug may make one hang."""
+
+
+@dataclass(frozen=True)
+class Bug:
+    """`right` becomes `wrong` in a file of `src/atoll`. `near` names the most likely tests."""
+
+    what: str
+    file: str
+    right: str
+    wrong: str
+    near: str
+
+
+def main(words: list[str]) -> int:
+    """Print a line for each bug, and a summary."""
+    listed = tomllib.loads((ROOT / "tests/planted_bugs.toml").read_text())["bug"]
+    bugs = [Bug(**bug) for bug in listed if not words or any(word in bug["what"] for word in words)]
+    for bug in bugs:
+        if (ROOT / "src/atoll" / bug.file).read_text().count(bug.right) != 1:
+            sys.exit(f"{bug.file} doesn't have `{bug.right}` exactly once: update the bug")
+    stages = []
+    with tempfile.TemporaryDirectory(prefix="atoll-bugs-") as folder:
+        copy = Path(folder, "atoll")
+        shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".venv", "build", ".*_cache"))
+        (copy / ".venv").symlink_to(ROOT / ".venv")
+        for bug in bugs:
+            began_s = time.monotonic()
+            stage, test = search(bug, copy)
+            stages.append(stage)
+            print(f"{stage:15} {time.monotonic() - began_s:4.0f} s  {bug.what}\n{'':23}{test}")
+    num_found = sum(stage in STAGES for stage in stages)
+    print(f"of {len(bugs)} bugs, `make test` finds {stages.count('test')}, and CI {num_found}")
+    return int(num_found < len(bugs))
+
+
+def search(bug: Bug, copy: Path) -> tuple[str, str]:
+    """The first stage that fails with this bug, and the test."""
+    file = copy / "src/atoll" / bug.file
+    text = file.read_text()
+    file.write_text(text.replace(bug.right, bug.wrong))
+    try:
+        for stage in STAGES:
+            for tests in (bug.near, "") if stage in STAGES[:2] else ("",):
+                failed = first_failure(stage, tests, copy)
+                if failed:
+                    return stage, failed
+        return "SURVIVED", ""
+    finally:
+        file.write_text(text)
+
+
+def first_failure(stage: str, tests: str, copy: Path) -> str:
+    """Run a stage, or only these of its tests. Returns the test that has failed, if any."""
+    flags = f"-n 0 --timeout {TIMEOUT_S} {tests}" if tests else ""
+    command = ["make", stage, f"PYTEST_FLAGS=-x {flags}"]
+    environment = {**os.environ, "MAKEFLAGS": ""}
+    done = subprocess.run(
+        command, cwd=copy, env=environment, capture_output=True, text=True, check=False
+    )
+    failed = re.search(r"^(?:FAILED|ERROR) (\S+)", done.stdout, re.MULTILINE)
+    if failed:
+        return failed[1]
+    has_no_tests = "Error 5" in done.stderr  # pytest's exit code
+    if done.returncode and not has_no_tests:
+        sys.exit(f"make {stage} has failed outside of any test:\n{done.stdout}{done.stderr}")
+    return ""
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
