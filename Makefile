@@ -26,6 +26,8 @@ EXTRAS := dev,browser,deepspeed,s3-server,hf,jax,lightning,plots,ray,sentences
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000
+# A first import compiles a module, or Atoll's kernels. Several test processes would each do that.
+COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesis, pytest, xdist
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -54,6 +56,7 @@ help:
 $(STAMP): pyproject.toml constraints.txt scripts/setup_venv.py
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --extras '$(TOOLS)' --stamp $@
+	@$(if $(TOOLS),$(BIN)/python -c '$(COMPILE)')
 
 # Run setup again if TORCH or VENV_FLAGS is given and differs from the last setup.
 ifneq ($(filter-out file undefined,$(origin TORCH) $(origin VENV_FLAGS)),)

@@ -23,6 +23,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 STAGES = ("test", "test-slow", "test-scenarios", "test-simulated")
 """The targets of CI that run tests."""
+NO_SETUP = ("--assume-old=.venv/.atoll-ready", "--assume-old=.venv/.atoll-extras")
+"""A setup would install the copy into our own environment."""
 TIMEOUT_S = 120
 """For the nearest tests: a bug may make one hang."""
 
@@ -79,7 +81,7 @@ def search(bug: Bug, copy: Path) -> tuple[str, str]:
 def first_failure(stage: str, tests: str, copy: Path) -> str:
     """Run a stage, or only these of its tests. Returns the test that has failed, if any."""
     flags = f"-n 0 --timeout {TIMEOUT_S} {tests}" if tests else ""
-    command = ["make", stage, f"PYTEST_FLAGS=-x {flags}"]
+    command = ["make", *NO_SETUP, stage, f"PYTEST_FLAGS=-x {flags}"]
     environment = {**os.environ, "MAKEFLAGS": ""}
     done = subprocess.run(
         command, cwd=copy, env=environment, capture_output=True, text=True, check=False

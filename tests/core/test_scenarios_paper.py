@@ -97,6 +97,7 @@ def test_with_k_1_a_slow_learner_does_not_slow_the_others(slow_s: float) -> None
         assert run.share_of_rounds(name, 60.0) > 0.97
 
 
+@pytest.mark.slow
 def test_with_k_1_a_learner_20_percent_slower_sends_fewer_steps() -> None:
     run = with_a_slow_one(1.2, 1)
     assert run.effective_h("d", 60.0) == pytest.approx(23.3 / 1.2, abs=0.7)
@@ -106,6 +107,7 @@ def test_with_k_1_a_learner_20_percent_slower_sends_fewer_steps() -> None:
     assert set(fates) <= {"merged", "in_flight", "open"}, "work that misses a round is in the next"
 
 
+@pytest.mark.slow
 def test_with_k_1_a_learner_ten_times_slower_is_still_merged() -> None:
     run = with_a_slow_one(10.0, 1)
     assert run.effective_h("d", 60.0) == pytest.approx(2.35, abs=0.2), "a tenth of the others'"

@@ -105,6 +105,7 @@ def test_compiled_model_has_the_same_layout() -> None:
     assert Layout.from_module(compiled, 3) == Layout.from_module(seeded(), 3)
 
 
+@pytest.mark.slow
 def test_model_with_wrapped_parts_has_the_same_layout() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

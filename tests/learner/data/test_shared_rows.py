@@ -24,6 +24,7 @@ from syncer.client import operators_invite, serving, settings_of
 ROWS: Any = list(range(400))
 
 
+@pytest.mark.slow
 def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
     """By themselves, they would read about 45 rows twice."""
     both = Barrier(2, timeout=60)

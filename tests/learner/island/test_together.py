@@ -63,6 +63,7 @@ def islands(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Islands]
         made.kill(name)
 
 
+@pytest.mark.slow
 def test_sharded_and_plain_learner_train_one_model(islands: Islands) -> None:
     islands.start_ranks("sharded", "fsdp", 2)
     islands.start_island("plain")
