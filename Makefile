@@ -31,7 +31,7 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-simulated test-power test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-long test-simulated test-power test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -115,12 +115,18 @@ test: $(STAMP)
 	$(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder \
 		--ignore tests/integrations --ignore tests/test_structure.py $(PYTEST_FLAGS)
 
-# Whole runs often wait, so these two have more workers than a small machine has cores.
+# Whole runs often wait, so these have more workers than a small machine has cores.
+LONG := $(PYTEST) -n 5 --dist load --maxschedchunk 1 --ignore tests/core
+
 test-scenarios: $(EXTRAS_STAMP)
-	$(PYTEST) -n 4 --dist worksteal -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
+	$(LONG) -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
 
 test-slow: $(EXTRAS_STAMP)
-	$(PYTEST) -n 5 --dist load --maxschedchunk 1 -m 'slow and not heavy' --ignore tests/core $(PYTEST_FLAGS)
+	$(LONG) -m 'slow and not heavy' $(PYTEST_FLAGS)
+
+# Both of them, for CI. Short tests fill the cores while the last scenarios finish.
+test-long: $(EXTRAS_STAMP)
+	$(LONG) -m 'scenario or slow and not heavy' --durations=30 $(PYTEST_FLAGS)
 
 # They use no clock, so CI runs them at a low priority whenever a core is idle.
 test-simulated: $(STAMP)

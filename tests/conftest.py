@@ -22,7 +22,13 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # The default of 700 objects has the collector run all the time during imports and simulations.
 gc.set_threshold(50_000)
 
-LONGEST_FILES = ("test_checks.py", "test_over_ssh.py", "test_up.py", "test_any_command.py")
+LONGEST_FILES = (
+    "test_scenarios.py",
+    "test_checks.py",
+    "test_over_ssh.py",
+    "test_up.py",
+    "test_any_command.py",
+)
 
 hypothesis.settings.register_profile(
     "repeatable", derandomize=True, deadline=None, database=None, print_blob=True
@@ -60,5 +66,6 @@ def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the longest files first, so that no worker is left alone with one at the end."""
-    items.sort(key=lambda item: item.path.name not in LONGEST_FILES)
+    places = {name: place for place, name in enumerate(LONGEST_FILES)}
+    items.sort(key=lambda item: places.get(item.path.name, len(places)))
     gc.freeze()  # otherwise every full garbage collection goes through all of torch

@@ -28,6 +28,12 @@ def test_sites_that_write_the_same_result_are_warned_once(
     assert [record.args for record in caplog.records] == [("ann", "last.pt")]
 
 
+def test_script_can_save_although_the_claims_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(site.NAME, "ann")
+    monkeypatch.setenv(site.CLAIMS, "/dev/null/claims")
+    own_files.warn_if_shared("last.pt")
+
+
 def test_output_folder_is_only_mentioned_if_it_is_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -10,7 +10,8 @@ import typer
 
 from atoll.cli.output import log_to_stderr
 from atoll.node.keeper import keep_site
-from atoll.node.part import part_in
+from atoll.node.orphans import take_over
+from atoll.node.part import STOP_S, part_in
 from atoll.node.syncer_job import keep_syncer
 from atoll.protocol.private import read_private
 
@@ -22,6 +23,8 @@ def part(
     """Run the syncer or a site of a run on this node."""
     log_to_stderr("info")
     own = read_private(file, part_in)
+    if not probe:
+        take_over(file.parent, STOP_S)
     if own.is_syncer:
         code, why = keep_syncer(own, file.parent)
     else:

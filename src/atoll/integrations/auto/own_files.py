@@ -72,11 +72,11 @@ def note_written_files() -> None:
     def note(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             name = str(arguments[0])
-            with suppress(OSError):  # an error here would fail the script's own call
-                if name.endswith((".json", ".yaml", ".yml")):
+            if name.endswith((".json", ".yaml", ".yml")):
+                with suppress(OSError):  # an error here would fail the script's own call
                     _claim_on(Path(name), claims).touch()
-                if name.endswith(RESULTS):
-                    warn_if_shared(name)
+            if name.endswith(RESULTS):
+                warn_if_shared(name)
 
     if site.CLAIMS in os.environ:
         claims = Path(os.environ[site.CLAIMS])
@@ -87,16 +87,18 @@ def warn_if_shared(file: str | os.PathLike[str]) -> None:
     """This process is about to write a result. Warn if another site has written the same file."""
     if site.CLAIMS not in os.environ:
         return
-    path = Path(file).resolve()
-    # Caches are shared on purpose. Like Atoll's own folders, they are hidden, or elsewhere.
-    roots = [Path.cwd(), *(Path(word).resolve() for word in sys.argv if word.startswith("/"))]
-    below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
-    if not below or any(part.startswith(".") for part in below[0].parts):
-        return
-    owner = _first_to_claim(_claim_on(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote"))
-    if owner != os.environ[site.NAME] and not _shared:
-        _shared.append(path)
-        log.warning(SHARED_FILE, owner, file)
+    with suppress(OSError):  # an error here would fail the script's own call
+        path = Path(file).resolve()
+        # Caches are shared on purpose. Like Atoll's own folders, they are hidden, or elsewhere.
+        roots = [Path.cwd(), *(Path(word).resolve() for word in sys.argv if word.startswith("/"))]
+        below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
+        if not below or any(part.startswith(".") for part in below[0].parts):
+            return
+        claim = _claim_on(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote")
+        owner = _first_to_claim(claim)
+        if owner != os.environ[site.NAME] and not _shared:
+            _shared.append(path)
+            log.warning(SHARED_FILE, owner, file)
 
 
 def is_result(path: Path, claims: Path) -> bool:

@@ -1,0 +1,30 @@
+"""A supervisor that replaces a killed one must not start a second command beside the first."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from atoll.node import orphans
+
+
+def start(seconds: float, home: Path) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(["sleep", str(seconds)], env={**os.environ, orphans.HOME: str(home)})
+
+
+def test_old_command_is_awaited_then_killed_and_other_parts_are_left_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(orphans.HOME, "")
+    with start(0.1, tmp_path) as leaving:
+        orphans.take_over(tmp_path, leave_s=60)
+        assert leaving.poll() == 0
+    with start(60, tmp_path) as hanging, start(60, tmp_path / "other") as other:
+        orphans.take_over(tmp_path, leave_s=0)
+        assert hanging.wait() == -signal.SIGKILL and other.poll() is None
+        other.kill()
+    assert os.environ[orphans.HOME] == str(tmp_path)
