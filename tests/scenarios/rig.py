@@ -36,8 +36,8 @@ from scenarios.witness import Witness
 HERE = Path(__file__).resolve().parent
 RUN, SYNCER, MERGER = "reef", "syncer", "merger"
 STEP_S = 0.02
-CALM_MERGES = 16
-"""How many merges come before each late site or kill."""
+CALM_MERGES, CALM_SHARE = 16, 0.15
+"""How many merges come before each late site or kill, and how much of the run at full speed."""
 LIMIT_S = 420.0
 """For any one wait. Even on a busy machine, the longest takes a third of this."""
 
@@ -94,6 +94,7 @@ class Rig:
     def __init__(self, scenario: Scenario, home: Path, stack: ExitStack) -> None:
         self.scenario, self.home, self._stack = scenario, home, stack
         self._running: list[subprocess.Popen[bytes]] = []
+        self._calm_until = 0.0
         for name in ("installs", "logs"):
             (home / name).mkdir()
         shutil.copytree(HERE / "user", home / "work", ignore=shutil.ignore_patterns("__pycache__"))
@@ -210,10 +211,12 @@ class Rig:
         (self.home / "brake").unlink()
 
     def _let_it_run(self) -> None:
-        (self.home / "brake").unlink()
+        """On a busy machine the witness lags, so the sites have to brake by themselves in time."""
+        self._calm_until += CALM_SHARE
+        (self.home / "brake").write_text(str(self._calm_until))
         goal = len(self.witness.bit_sums) + CALM_MERGES
         self.wait("some merges", lambda: len(self.witness.bit_sums) >= goal)
-        (self.home / "brake").touch()
+        (self.home / "brake").write_text("")
 
     def _kill_and_await(self, victim: str) -> None:
         witness = self.witness

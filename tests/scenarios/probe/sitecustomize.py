@@ -4,7 +4,8 @@ That way the training commands are the user's own, without a line for the test. 
 what Atoll decides or computes.
 
     SCENARIO_HOME        each process writes what it installs to installs/PID there. While the
-                         file `brake` exists there, steps get ever slower, so the run lasts
+                         file `brake` exists there, steps get ever slower, so the run lasts. It
+                         may name a share of the run before which that doesn't apply
     SCENARIO_STEP_S      a pause in every step: a tiny model would outrun any network
     SCENARIO_TILE_NUMEL  smaller tiles, so that a small model gets several mergers
 """
@@ -70,6 +71,13 @@ def record_installs(module: Any) -> None:
     module.Jobs._finish_install = recording
 
 
+def braking_share(brake: Path) -> float:
+    try:
+        return float(brake.read_text() or 0)
+    except FileNotFoundError:
+        return math.inf
+
+
 def pace_steps(module: Any) -> None:
     step, brake = module.Learner.step, Path(os.environ["SCENARIO_HOME"], "brake")
     braked_since_s = math.inf
@@ -79,7 +87,7 @@ def pace_steps(module: Any) -> None:
         if not INSTALLS.has_stepped:
             learner._processes.jobs.settle()  # the last installs of joining may not be recorded yet
             INSTALLS.first_step()
-        if brake.exists():
+        if learner.progress >= braking_share(brake):
             braked_since_s = min(braked_since_s, time.monotonic())
             time.sleep(max(BRAKED_STEP_S, BRAKED_SHARE * (time.monotonic() - braked_since_s)))
         else:
