@@ -19,6 +19,7 @@ import marshal
 import os
 import pkgutil
 import runpy
+import select
 import selectors
 import signal
 import socket
@@ -64,6 +65,7 @@ def serve(listener: socket.socket) -> None:
                 limit_s = LAST_EXITS_S
             elif key.fileobj is listener:
                 client = listener.accept()[0]
+                await_killed(forks)
                 with suppress(OSError, EOFError):  # it was killed meanwhile
                     pid, words = fork_for(client)
                     forks[pid] = client, words
@@ -79,6 +81,17 @@ def serve(listener: socket.socket) -> None:
         print(*words)
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
+
+
+def await_killed(forks: dict[int, tuple[socket.socket, list[str]]]) -> None:
+    """A fork dies a moment after its client. Its successor may need its port or its locks."""
+    clients = select.poll()
+    pids = {client.fileno(): pid for pid, (client, _) in forks.items()}
+    for number in pids:
+        clients.register(number, select.POLLHUP)
+    for number, _ in clients.poll(0):
+        os.kill(pids[number], signal.SIGKILL)
+        os.waitid(os.P_PID, pids[number], os.WEXITED | os.WNOWAIT)
 
 
 def fork_for(client: socket.socket) -> tuple[int, list[str]]:
