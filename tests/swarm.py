@@ -3,7 +3,7 @@
 The seed decides everything: the settings, the learners and the faults. While faults strike, the
 invariants are checked after every event. Then the faults stop, and every fragment has to be merged
 again within a limited time, with work of every learner. If the sites' data is unlike, no data may
-ever run far ahead, and the run has to advance again too.
+ever run far ahead, and the run has to advance again too. Finally the run has to end in order.
 
 Prints the seeds that fail, and a summary. The exit code is 1 if any failed. To repeat a failed run,
 use `--first SEED --seeds 1`. Then add its seed to `tests/core/test_swarm.py`.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import random
 import sys
 import time
@@ -26,10 +27,12 @@ from typing import Any, Literal
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from atoll.core.effects import Effect, Merge
+from atoll.core.events import StopAsked
 from atoll.core.learner.state import TRAINING
 from atoll.core.plans import SitePlan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import progress
 from atoll.core.syncer.contributions import contribution_of
 from atoll.simulator.checkers import Violation
 from atoll.simulator.learner_node import LearnerNode
@@ -52,8 +55,13 @@ FIRST_WITH_OWN_WEIGHTS = 200_000_000
 """The same for sites that load weights: mostly the same, but not always."""
 FIRST_WITH_FEWER_BITS = 300_000_000
 """The same for runs that may use fewer bits. Half of them train a new model."""
+FIRST_WITH_SLOW_STEPS = 1_700_000_000
+"""The same for steps from 0.1 s to 5 minutes, sites with several processes, and a run's end."""
+SLOWER = (0.25, 1.0, 1.0, 8.0, 30.0, 75.0)
+"""How many times as long steps, transfers and faults take."""
 WEIGHTS = ("base", "base", "base", "other", "")
 FRAGMENT_BYTES = 10**6
+FRAGMENT_TIMES_S = (0.01, 0.01, 0.5, 2.0, 5.0)
 LEASE_COMES_S = 10.0
 """A learner that has just joined gets its first lease within this time."""
 
@@ -73,15 +81,16 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
     """Simulate the run of this seed, with faults for `faults_s`."""
     outcome = Outcome(seed)
     dice = random.Random(seed)
-    world = _draw_world(dice, seed)
-    storm = Storm(world, dice, outcome.faults)
+    slower = random.Random(f"slower {seed}").choice(SLOWER) if seed >= FIRST_WITH_SLOW_STEPS else 1
+    world = _draw_world(dice, seed, slower)
+    storm = Storm(world, dice, outcome.faults, slower=slower)
     if seed < FIRST_WITH_PAUSES:
         del storm.kinds["evaluate"]
     if not world.run.up_bytes:
         del storm.kinds["change_link"]
     try:
-        world.clock.at(5.0, storm.strike)
-        world.run_for(faults_s)
+        world.clock.at(5.0 * slower, storm.strike)
+        world.run_for(faults_s * slower)
         storm.over = True
         heal(world)
         expect_progress(world)
@@ -89,13 +98,15 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
         assert not world.syncer.core.state.from_newer_copy, "a restart looked like an old copy"
         _expect_balance(world)
         _expect_data(world)
+        if seed >= FIRST_WITH_SLOW_STEPS:
+            _expect_last_work(world, storm)
     except (AssertionError, KeyError, IndexError, ValueError) as error:
         outcome.failure = f"{type(error).__name__}: {error}"
     outcome.merges, outcome.events = world.checks.num_merges, world.counts.events
     return outcome
 
 
-def _draw_world(dice: random.Random, seed: int) -> World:
+def _draw_world(dice: random.Random, seed: int, slower: float) -> World:
     settings = _growing(draw_settings(dice), random.Random(f"growing {seed}"))
     run = RunSettings(
         run=f"swarm-{seed}",
@@ -132,6 +143,14 @@ def _draw_world(dice: random.Random, seed: int) -> World:
     if seed >= FIRST_WITH_FEWER_BITS and run.up_bytes:
         run = replace(run, coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, 1 << 20)))
         conditions = replace(conditions, is_new_model=seed % 4 == 1)
+    if seed >= FIRST_WITH_SLOW_STEPS:
+        processes = random.Random(f"processes {seed}")
+        islands = [_slowed(island, slower, processes.choice([1, 1, 2])) for island in islands]
+        conditions = replace(conditions, merge_s=slower * conditions.merge_s)
+        run = replace(run, max_held_s=max(1, slower) * run.max_held_s)
+        rarer = max(1, math.sqrt(slower))  # or heartbeats would be nearly all that is simulated
+        beat_s, silence_s = rarer * settings.beat_s, rarer * settings.silence_s
+        settings = replace(settings, beat_s=beat_s, silence_s=silence_s)
     payload = None
     if seed >= FIRST_WITH_SHARES and not run.dataset_items:
         trusted = [each.name for each in islands if not each.is_guest]
@@ -202,9 +221,20 @@ def _draw_island(dice: random.Random, name: str) -> Island:
     return Island(name, step_s, dice.choice([0.0, 0.1]), link, joins_at_s=dice.random() * 3)
 
 
-def _with_new_speeds(link: Link, dice: random.Random) -> Link:
+def _slowed(island: Island, slower: float, num_processes: int) -> Island:
+    link = island.link
+    link = replace(
+        link,
+        up_bytes_s=link.up_bytes_s / slower,
+        down_bytes_s=link.down_bytes_s / slower,
+        bulk_s=slower * link.bulk_s,
+    )
+    return replace(island, step_s=slower * island.step_s, link=link, num_processes=num_processes)
+
+
+def _with_new_speeds(link: Link, dice: random.Random, slower: float = 1.0) -> Link:
     """In each direction, a fragment takes between a hundredth of a second and five seconds."""
-    up, down = (FRAGMENT_BYTES / dice.choice([0.01, 0.01, 0.5, 2.0, 5.0]) for _ in range(2))
+    up, down = (FRAGMENT_BYTES / slower / dice.choice(FRAGMENT_TIMES_S) for _ in range(2))
     return replace(link, up_bytes_s=up, down_bytes_s=down)
 
 
@@ -292,23 +322,28 @@ class Storm:
     """Causes random faults until `over` is set."""
 
     def __init__(
-        self, world: World, dice: random.Random, counts: dict[str, int], pause_s: float = 8.0
+        self,
+        world: World,
+        dice: random.Random,
+        counts: dict[str, int],
+        pause_s: float = 8.0,
+        slower: float = 1.0,
     ):
-        self.pause_s = pause_s
+        self.pause_s, self.slower = slower * pause_s, slower
         self.world = world
         self.dice = dice
         self.counts = counts
         self.over = False
         self.kinds = {
             "kill_learner": self._kill_learner,
-            "freeze_learner": lambda: self._learner().freeze(self.dice.choice([2.0, 8.0, 20.0])),
-            "stall_learner": lambda: self._learner().stall(self.dice.choice([3.0, 15.0])),
+            "freeze_learner": lambda: self._learner().freeze(self._time_s(2.0, 8.0, 20.0)),
+            "stall_learner": lambda: self._learner().stall(self._time_s(3.0, 15.0)),
             "cut_link": self._cut_link,
             "leave": self._leave,
             "garbage": self._garbage,
             "kill_syncer": self._kill_syncer,
             "disk_full": self._disk_full,
-            "evaluate": lambda: self._learner().evaluate(self.dice.choice([3.0, 40.0])),
+            "evaluate": lambda: self._learner().evaluate(self._time_s(3.0, 40.0)),
             "change_link": self._change_link,
         }
 
@@ -321,34 +356,39 @@ class Storm:
         self.kinds[kind]()
         self.world.clock.after(self.dice.expovariate(1 / self.pause_s), self.strike)
 
+    def _time_s(self, *choices_s: float) -> float:
+        return self.slower * self.dice.choice(choices_s)
+
     def _learner(self) -> LearnerNode:
         return self.dice.choice(list(self.world.learners.values()))
 
     def _kill_learner(self) -> None:
         node = self._learner()
         node.kill()
-        self.world.clock.after(self.dice.choice([1.0, 10.0, 30.0]), lambda: node.revive())
+        self.world.clock.after(self._time_s(1.0, 10.0, 30.0), lambda: node.revive())
 
     def _cut_link(self) -> None:
         node = self._learner()
         node.cut_link()
-        self.world.clock.after(self.dice.choice([1.0, 10.0, 30.0]), node.mend_link)
+        self.world.clock.after(self._time_s(1.0, 10.0, 30.0), node.mend_link)
 
     def _change_link(self) -> None:
         node = self._learner()
-        node.island = replace(node.island, link=_with_new_speeds(node.island.link, self.dice))
+        node.island = replace(
+            node.island, link=_with_new_speeds(node.island.link, self.dice, self.slower)
+        )
 
     def _leave(self) -> None:
         node = self._learner()
-        node.leave(self.dice.choice([0.0, 5.0]))
-        self.world.clock.after(20.0, lambda: node.revive())
+        node.leave(self._time_s(0.0, 5.0))
+        self.world.clock.after(20.0 * self.slower, lambda: node.revive())
 
     def _garbage(self) -> None:
         self._learner().next_defect = self.dice.choice(["non_finite", "checksum", "size"])
 
     def _kill_syncer(self) -> None:
         self.world.syncer.kill()
-        self.world.clock.after(self.dice.choice([0.5, 5.0, 20.0]), self.world.syncer.start)
+        self.world.clock.after(self._time_s(0.5, 5.0, 20.0), self.world.syncer.start)
 
     def _disk_full(self) -> None:
         self.world.syncer.disk_full = True
@@ -356,7 +396,7 @@ class Storm:
         def freed() -> None:
             self.world.syncer.disk_full = False
 
-        self.world.clock.after(self.dice.choice([2.0, 10.0]), freed)
+        self.world.clock.after(self._time_s(2.0, 10.0), freed)
 
 
 def heal(world: World) -> None:
@@ -409,7 +449,7 @@ def expect_progress(world: World) -> None:
             raise Violation(
                 f"{limit_s:.0f} s after the faults: {what}, learners {phases}, syncer {status}"
             )
-        world.run_for(5.0)
+        world.run_for(max(5.0, step_s))
         for node in world.learners.values():
             if node.over_code == "left":
                 node.revive()
@@ -426,6 +466,33 @@ def expect_end(world: World) -> None:
             node.revive()
 
 
+def _expect_last_work(world: World, storm: Storm) -> None:
+    """Stop the run. It has to end despite one more fault, and without one lack nobody's work."""
+    nodes = world.learners.values()
+    step_s = max(node.island.step_s for node in nodes)
+    world.run_for(50.0 * storm.slower)  # the last evaluation or restart is over by then
+    has_fault = storm.dice.random() < 0.5
+    if has_fault:
+        fault = storm.kinds[storm.dice.choice(sorted(storm.kinds))]
+        world.clock.after(storm.dice.random() * 2 * step_s, fault)
+    state = world.syncer.core.state
+    counted = [member for member in state.roster.live() if member.unmerged]
+    world.syncer.tell(StopAsked("enough"))
+    limit_s = 3 * world.run.max_away_s + 100 * step_s + 200 * storm.slower
+    limit_s += 50 * max(_round_s(node, world) for node in nodes)
+    if not world.run_until(lambda: world.syncer.core.state.phase == ENDED, limit_s):
+        raise Violation(f"the run doesn't end: {world.syncer.core.status()}")
+    if has_fault or world.settings.quorum > 1:  # a single site's work can't always be merged
+        return
+    for member in counted:
+        node = world.learners[member.name]
+        settled = min(progress.settled_step(member, fragment) for fragment in state.fragments)
+        if node.boast == 1 and settled < node.core.state.steps:
+            raise Violation(
+                f"{node.name} took {node.core.state.steps} steps, {settled} are settled"
+            )
+
+
 def _expect_shares(world: World) -> None:
     """If work counts by shares and every site can keep up, all data has to advance again."""
     payload, state = world.payload, world.syncer.core.state
@@ -439,7 +506,8 @@ def _expect_shares(world: World) -> None:
         def has_advanced() -> bool:
             return state.spent > spent and all(payload.counted[e] > before[e] for e in before)
 
-        limit_s = 100.0 * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)
+        step_s = max(4.0, *(node.island.step_s for node in nodes))
+        limit_s = 25 * step_s * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)
         if not world.run_until(has_advanced, limit_s):
             raise Violation(f"the model is still held: {world.syncer.core.status()}")
 
@@ -459,6 +527,8 @@ def _keeps_up(node: LearnerNode, world: World) -> bool:
     """
     fastest_s = min(each.island.step_s for each in world.learners.values())
     link, step_s = node.island.link, node.island.step_s
+    if node.island.num_processes > 1:  # the cut and the install each wait for another step
+        step_s *= 3
     there_and_back_s = 2 * (link.bulk_s + link.delay_s + link.jitter_s) + 4 * link.delay_s + step_s
     if world.settings.unmerged == "drop" and 4 * step_s > world.settings.H * fastest_s:
         return False
@@ -482,7 +552,7 @@ def _expect_data(world: World) -> None:
     lost = world.data.lost_items(book)
     if lost:
         raise Violation(f"{len(lost)} items of the first pass are lost, the first is {lost[0]}")
-    world.run_until(lambda: not _without_lease(world), LEASE_COMES_S)
+    world.run_until(lambda: not _without_lease(world), LEASE_COMES_S + 5 * world.settings.beat_s)
     bare = _without_lease(world)
     if bare:
         raise Violation(f"{bare} train without a lease, {len(book.held)} are held")
@@ -498,7 +568,7 @@ def main() -> int:
     """Simulate the runs, and print a summary."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="number of runs")
-    parser.add_argument("--first", type=int, default=FIRST_WITH_FEWER_BITS, help="the first seed")
+    parser.add_argument("--first", type=int, default=FIRST_WITH_SLOW_STEPS, help="the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
     parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
     arguments = parser.parse_args()

@@ -59,7 +59,9 @@ def test_unlike_sites_read_one_kind_of_text_each() -> None:
 
 
 def test_sites_train_exactly_their_steps_and_merge_all_of_the_model_at_the_end() -> None:
-    orders = orders_of_sites(TINY.syncer(), TINY.num_steps, (1000,) * 8, seed=0)
+    settings = TINY.syncer()  # its recipe may overwrite a fragment's last steps
+    settings = replace(settings, protocol=replace(settings.protocol, receipt="keep"))
+    orders = orders_of_sites(settings, TINY.num_steps, (1000,) * 8, seed=0)
     steps = [place for place, order in enumerate(orders) if order.what == "step"]
     assert len(steps) == 4 * TINY.num_steps
     after = [order.arguments[0].fragment for order in orders[steps[-1] :] if order.what == "merge"]

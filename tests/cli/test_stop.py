@@ -29,6 +29,7 @@ def test_stopped_run_is_finished_in_its_folder_too(
         assert "no site has joined yet" in capsys.readouterr().err
         client = begun(service.address.port)
         Merger(client).round()
+        client.stop_loop()
         assert command("down", "--only-stop", folder.root) == 0
         assert "stopped by the operator" in capsys.readouterr().out
         assert command("watch", "--once", folder.invite) == 0

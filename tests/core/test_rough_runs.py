@@ -110,10 +110,11 @@ class RoughWorld(World):
         for node in self.learners.values():
             state, kept = node.core.state, self.payload.kept[node.name]
             if node.alive and state.phase != OVER:
-                assert set(node.cuts) == {each.number for each in state.holdings if each.cut}
-                assert set(node.installs) == {
-                    each.number for each in state.holdings if each.install
-                }
+                orders = [*node.queued, *node.cuts.values(), *node.installs.values()]
+                cuts = {order.fragment for order in of(orders, fx.CutOrder)}
+                assert cuts == {held.number for held in state.holdings if held.cut}
+                installs = {order.fragment for order in of(orders, fx.InstallOrder)}
+                assert installs == {held.number for held in state.holdings if held.install}
             ledgers = [holding.ledger for holding in state.holdings if state.phase != OVER]
             cuts = [cut for ledger in ledgers for cut in ledger.outstanding]
             assert kept == {(cut.fragment, cut.id.number) for cut in cuts}
@@ -145,7 +146,7 @@ def rough_world(dice: random.Random, seed: int) -> RoughWorld:
     for name in "abcd"[: settings.M]:
         delay_s, bulk_s = dice.choice([0.01, 0.3]), dice.choice([0.0, 1.0])
         link = Link(delay_s, delay_s, loss=0.2, duplicate=0.2, reorder=0.5, bulk_s=bulk_s)
-        islands.append(Island(name, 1.0, 0.5, link))
+        islands.append(Island(name, 1.0, 0.5, link, num_processes=1 + seed % 2))
     conditions = Conditions(seed, merge_s=dice.choice([0.01, 1.0]))
     world = RoughWorld(settings, run, islands, conditions, Copies())
     world.twins = {}

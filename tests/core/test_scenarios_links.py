@@ -132,14 +132,14 @@ def test_status_names_the_link_that_sets_the_pace() -> None:
 
 
 @pytest.mark.slow
-def test_steps_during_a_long_last_round_are_not_reported_as_lost() -> None:
+def test_no_step_is_lost_to_a_long_last_round() -> None:
     run = start(1e9, [NEAR, link(100)], 100)
     ends: list[Over] = []
     run.world.recorders.append(lambda party, now_s, event, effects: ends.extend(of(effects, Over)))
     finish(run)
     assert len(ends) == 2
     for end in ends:
-        assert end.reason.sentence.endswith("% came too late for the last round")
+        assert end.reason.sentence.endswith("100% of its training was merged or sent")
 
 
 @pytest.mark.slow
@@ -302,7 +302,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
     assert "until the link of b has been measured" in run.syncer.status()["pause"]
     run.go(100.0)
-    assert sum(fragment.version for fragment in run.syncer.state.fragments) < run.world.settings.P
+    assert max(fragment.version for fragment in run.syncer.state.fragments) <= 2
     assert min(finish(run).values()) > 0.9
 
 

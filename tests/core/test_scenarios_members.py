@@ -280,19 +280,19 @@ def test_every_fragment_has_one_last_round_at_the_budget() -> None:
 
 
 def test_last_rounds_end_at_their_deadline_without_a_frozen_learner() -> None:
-    run = sail([1.0, 1.0], K=2, run={"budget_tokens": 10_000, "last_round_s": 30.0})
+    run = sail([1.0, 1.0], K=2, run={"budget_tokens": 10_000})
     run.until(lambda: run.syncer.state.phase == "finishing", 200.0)
     run["b"].freeze(10_000.0)
-    run.until(lambda: run.syncer.state.phase == "ended", 60.0)
+    run.until(lambda: run.syncer.state.phase == "ended", 140.0)
 
 
-def test_open_round_becomes_the_last_one() -> None:
+def test_cut_for_an_open_round_can_be_the_last_one() -> None:
     syncer = HandSyncer("a")
     syncer.steps(4)
-    number = syncer.fragment().round_number
+    cut = syncer.cut("a")
     syncer(ev.StopAsked("enough"))
-    assert syncer.fragment().round_number == number
-    syncer.arrive("a")
+    syncer.say("a", steps_ahead=0)
+    syncer(ev.Arrived(cut))
     assert phases_in(syncer.merge()) == {"a": ENDED}
     assert syncer.fragment().version == 1
 
@@ -313,15 +313,15 @@ def test_last_rounds_wait_for_away_learners_until_their_deadline() -> None:
     syncer = HandSyncer("a")
     syncer.round("a")
     syncer.steps(1)
-    syncer.lose("a")
     syncer(ev.StopAsked("enough"))
+    syncer.lose("a")
     assert syncer.core.state.phase == "finishing"
     kept = syncer.core.snapshot()
     assert calls_in(syncer.back("a"))
     syncer.arrive("a")
     assert phases_in(syncer.merge()) == {"a": ENDED}
     syncer.core = SyncerCore.restore(syncer.settings, syncer.run, kept)
-    syncer.wait(syncer.run.last_round_s)
+    syncer.wait(syncer.run.max_away_s)
     assert syncer.core.state.phase == "ended"
 
 
@@ -331,17 +331,6 @@ def test_run_without_learners_ends_at_once() -> None:
     syncer.leave("a")
     syncer(ev.StopAsked("enough"))
     assert syncer.core.state.phase == "ended"
-
-
-def test_progress_only_falls_after_a_restart_of_the_syncer() -> None:
-    learner = HandLearner()
-    learner.hear(merged=1000, budget=10_000)
-    learner.hear(merged=500, budget=10_000)  # an older message that arrives late
-    assert (learner.core.state.merged, learner.core.state.budget) == (1000, 10_000)
-    learner.hear(merged=6000, budget=20_000)
-    assert (learner.core.state.merged, learner.core.state.budget) == (6000, 20_000)
-    learner.hear(epoch=2, merged=3000, budget=20_000)  # a restarted syncer may have an older model
-    assert (learner.core.state.merged, learner.core.state.budget) == (3000, 20_000)
 
 
 def test_budget_in_steps_counts_the_steps_of_all_learners() -> None:

@@ -230,6 +230,8 @@ def test_round_below_k_is_abandoned_at_its_deadline() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     syncer.arrive("a")
+    assert not syncer.wait(100.0), "b hasn't finished its step"
+    syncer.report("b", 3)
     limit_s = syncer.fragment().round.deadline_s - syncer.now_s
     assert not of(syncer.wait(limit_s - 0.01), fx.Merge)
     effects = syncer.wait(0.02)
@@ -336,7 +338,7 @@ def test_quorum_lost_by_a_leaving_learner_is_reported() -> None:
 
 
 def test_learner_that_leaves_after_the_end_is_not_missed() -> None:
-    syncer = HandSyncer("a", K=1, run={"last_round_s": 1.0})
+    syncer = HandSyncer("a", K=1)
     syncer(ev.StopAsked("enough"))
     syncer.wait(2.0)
     assert syncer.core.state.phase == "ended"
@@ -472,7 +474,7 @@ def test_late_cut_waits_for_the_next_round() -> None:
     assert [part.cut.id for part in order.contributions if part.cut.id.learner == "b"] == [late.id]
 
 
-def test_late_cut_does_not_count_for_the_quorum() -> None:
+def test_late_cut_only_counts_for_the_quorum_at_the_deadline() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     late = syncer.cut("b")
@@ -481,9 +483,9 @@ def test_late_cut_does_not_count_for_the_quorum() -> None:
     syncer(ev.Arrived(late))
     syncer.steps(4)
     syncer.arrive("a")
-    effects = syncer.close()
-    assert not of(effects, fx.Merge)
-    assert "abandoned" in codes(effects, fx.Note)
+    assert not of(syncer.out, fx.Merge)
+    syncer.close()
+    assert syncer.merged_names() == ["a", "b"]
 
 
 def test_newer_cut_replaces_a_late_one() -> None:
@@ -528,7 +530,7 @@ def test_older_cut_is_discarded_after_its_round_was_abandoned() -> None:
     syncer.steps(1)
     newer = syncer.arrive("a")
     syncer(ev.Arrived(older))
-    effects = syncer.out + syncer.wait(60.0)
+    effects = syncer.close()
     assert syncer.fragment().fallback == {"a": newer}
     assert [d.cut for d in of(effects, fx.Discard)] == [older.id]
     assert fates_in(effects) == [(older.id.number, "replaced")]
@@ -606,6 +608,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
     syncer = HandSyncer("a", "b", H=4, K=2, silence_s=10.0, first_round_s=30.0)
     syncer.steps(4)
     syncer.arrive("a")
+    syncer.report("b", 3)
     assert syncer.core.status()["waiting"] == ""
     syncer.now_s += 9.0
     for name in "ab":

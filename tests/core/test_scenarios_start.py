@@ -51,7 +51,7 @@ def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> 
     assert run.syncer.state.pace.is_awaiting and period(run) == 204
     assert max(fragment.version for fragment in run.syncer.state.fragments) > 0
     assert training(run.go(30.0)) == {"a", "b"}
-    assert min(finish(run).values()) > 0.9
+    assert finish(run)["b"] > 0.9 * run["b"].step / 2000
 
 
 @pytest.mark.slow

@@ -12,10 +12,10 @@ from atoll.launch import down
 
 
 class LastRound:
-    """A clock, and a watcher of a run that merges its last eight fragments one by one."""
+    """A clock, and a watcher of a run whose last work takes 40 minutes."""
 
-    def __init__(self, fragment_s: float) -> None:
-        self.fragment_s, self.now_s = fragment_s, 0.0
+    def __init__(self, trouble: str) -> None:
+        self.trouble, self.now_s = trouble, 0.0
 
     def monotonic(self) -> float:
         return self.now_s
@@ -24,18 +24,17 @@ class LastRound:
         self.now_s += for_s
 
     def poll(self) -> SimpleNamespace:
-        merged = self.now_s // self.fragment_s
-        status = {"phase": FINISHING if merged < 8 else ENDED, "merged": merged}
+        status = {"phase": FINISHING if self.now_s < 2400 else ENDED, "trouble": self.trouble}
         return SimpleNamespace(status=status, answers=True, silent_s=0.0)
 
 
 @pytest.mark.parametrize(
-    ("fragment_s", "waits_s"), [(300.0, 2400.0), (3600.0, down.END_S)], ids=["slow", "stuck"]
+    ("trouble", "waits_s"), [("", 2400.0), ("the disk is full", down.END_S)], ids=["slow", "stuck"]
 )
 def test_down_waits_while_the_last_round_moves(
-    monkeypatch: pytest.MonkeyPatch, fragment_s: float, waits_s: float
+    monkeypatch: pytest.MonkeyPatch, trouble: str, waits_s: float
 ) -> None:
-    last_round = LastRound(fragment_s)
+    last_round = LastRound(trouble)
     monkeypatch.setattr(down, "time", last_round)
     has_ended = down._await_end(last_round, lambda _: False).status["phase"] == ENDED
     assert has_ended == (waits_s != down.END_S)

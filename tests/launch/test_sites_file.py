@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll.cli.up import _file_of
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import label_of, share_gpus
 from atoll.launch.engines.calls import EngineError
@@ -96,6 +97,7 @@ def test_plan_reads_the_same_file() -> None:
     assert command("plan", "reef.toml") == command("up", "reef.toml", "--print") == 0
 
 
+@pytest.mark.slow
 def test_plan_takes_a_length_in_steps_and_a_link_that_is_as_fast_both_ways() -> None:
     text = f"params = 2e7\n[run]\nbudget_steps = 1400\n{HEAD}{BOX}count = 2\n"
     Path("reef.toml").write_text(text)
@@ -104,7 +106,8 @@ def test_plan_takes_a_length_in_steps_and_a_link_that_is_as_fast_both_ways() -> 
     Path("reef.toml").write_text(f"{text}step_s = 0.4\nup_mbit_s = 20")
     setup = read_setup(Path("reef.toml"))
     assert [site.down_mbit_s for site in setup.sites] == [20, 20]
-    assert predict(setup).hours * 3600 == pytest.approx(700 * 0.4, rel=0.1)
+    version_0_s = 2 * 16
+    assert predict(setup).hours * 3600 == pytest.approx(version_0_s + 700 * 0.4, rel=0.1)
 
 
 @pytest.mark.parametrize(
@@ -170,3 +173,9 @@ def test_env_files_only_travel_if_they_are_named() -> None:
     assert packed_names("python train.py") == {".gitignore", "train.py"}
     assert packed_names("set -a; . ./.env; python train.py") == {".gitignore", "train.py", ".env"}
     assert pack_work(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
+
+
+def test_site_can_add_words_to_the_command() -> None:
+    text = _file_of("reef", 0, {"command": "train --batch 8"}, ["here", "here --batch '2'"], "")
+    commands = [site.command for site in sites_in(tomllib.loads(text)).sites]
+    assert commands == ["train --batch 8", "train --batch 8 --batch '2'"]

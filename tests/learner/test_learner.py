@@ -672,15 +672,17 @@ def test_progress_never_falls_and_reaches_1_only_at_the_end(
     syncer, _, learner = joined
     factor = atoll.lr_lambda(lambda progress: 1 - progress)
     assert factor(99) == 1.0
-    syncer.say(merged=500, budget=1000)
+    syncer.say(merged=400, budget=1000, done=0.5, step_share=0.1)
     steps_until(learner, lambda: learner.progress >= 0.5)
-    own = learner.state_dict()["tokens"] + 100
-    learner.step(tokens=100)
-    assert learner.progress == pytest.approx((500 + own) / (1000 + own))
+    own = 0.1 * learner.state_dict()["step"]
+    assert learner.progress == pytest.approx((0.5 + own) / (1 + own))
     assert factor(0) == pytest.approx(1 - learner.progress)
-    learner.step(tokens=10_000)
-    assert 0.9 < learner.progress < 1.0, "it is cut off, and the run goes on"
-    syncer.say(epoch=2, merged=100, budget=100_000)
+    steps_until(learner, lambda: learner.progress > 0.9)
+    assert learner.progress < 1.0, "it is cut off, and the run goes on"
+    syncer.say(merged=410, done=0.45, step_share=0.0)  # another site has died
+    steps_until(learner, lambda: not learner.unmerged_share)
+    assert learner.progress > 0.9
+    syncer.say(epoch=2, merged=100, budget=100_000, done=0.001)
     steps_until(learner, lambda: learner.progress < 0.2)  # after `atoll rollback`
     syncer.say(epoch=2, merged=1000, budget=1000)
     steps_until(learner, lambda: learner.progress == 1.0)

@@ -105,20 +105,6 @@ def test_signals_are_only_handled_on_request(syncer: ScriptedSyncer) -> None:
         assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_time_limit_for_leaving_starts_at_the_signal(
-    syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model = tiny()
-    options = replace(HEARS, leave_s=20.0)
-    with atoll.join(model, invite=syncer.invite, name="ann", options=options) as learner:
-        os.kill(os.getpid(), signal.SIGUSR1)
-        assert not learner.step(tokens=10)
-        assert 0.0 < learner.notice.left_s(20.0) <= 20.0
-        monkeypatch.setattr(learner.notice, "_given_s", 0.0)
-        assert learner.notice.left_s(20.0) == 0.0
-    assert not syncer.commits, "there was no time left, so it went at once"
-
-
 def test_only_the_main_thread_can_handle_signals(syncer: ScriptedSyncer) -> None:
     raised: list[BaseException] = []
 
@@ -152,3 +138,12 @@ def test_tape_of_a_learner_contains_its_end(syncer: ScriptedSyncer, tmp_path: Pa
     seen = list(tape.entries())
     assert any(isinstance(each.event, ev.LeaveAsked) for each in seen)
     assert isinstance(seen[-1].effects[-1], fx.Over)
+
+
+def test_work_is_sent_although_the_step_has_outlasted_leave_s(syncer: ScriptedSyncer) -> None:
+    options = replace(HEARS, leave_s=0.5)
+    with atoll.join(tiny(), invite=syncer.invite, name="ann", options=options) as learner:
+        os.kill(os.getpid(), signal.SIGUSR1)
+        time.sleep(0.6)
+        assert not learner.step(tokens=10)
+    assert syncer.commits

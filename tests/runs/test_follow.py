@@ -33,6 +33,7 @@ def test_follower_evaluates_versions_until_it_stops_the_run(tmp_path: Path) -> N
             if len(judged) < 3:
                 merger.round()
             else:
+                merger.client.stop_loop()
                 run.stop()
         assert [versions for _, versions in judged] == [0, 1, 2]
         assert judged[0][0] == 0 < judged[1][0] < judged[2][0]

@@ -18,12 +18,13 @@ from atoll.runs.prediction import (
     Setup,
     Site,
     SyncerPlace,
+    job_of,
     predict,
     setup_from,
 )
 from atoll.runs.sites import read_setup
+from atoll.simulator.jobs import PlayedJob
 from atoll.tensors.sizes import encoded_bytes
-from core.test_scenarios_links import STEP_S, link, start
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"
 RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
@@ -51,19 +52,12 @@ def test_first_rounds_are_as_short_as_the_links_allow() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("params", "speeds"),
-    [(1e9, [0, 100]), (8e9, [0, 100]), (8e9, [1000, 300]), (8e9, [0] * 7 + [100])],
-)
-def test_plan_predicts_what_a_simulated_run_does(params: float, speeds: list[float]) -> None:
-    run = start(params, [link(mbit_s) for mbit_s in speeds], steps=2000).go(100.0)
-    names = run.world.learners
-    sites = [Site(n, STEP_S, 100, mbit_s, mbit_s) for n, mbit_s in zip(names, speeds, strict=True)]
-    tokens = 2000 * 100 * len(sites)
-    predicted = predict(Setup(int(params), tuple(sites), tokens=tokens, pretrained=True))
-    pace = run.syncer.state.pace
-    assert pytest.approx(max(run.world.settings.H, pace.steps), abs=1) == predicted.H
-    assert predicted.pace.too_slow.keys() == pace.too_slow.keys()
+@pytest.mark.parametrize("mbit_s", [100, 2000])
+def test_extrapolated_time_is_that_of_the_whole_job(mbit_s: float) -> None:
+    setup = regions(mbit_s, num=2, params=10**9, steps=4000, pretrained=True)
+    setup = replace(setup, sites=tuple(replace(site, pauses=((900, 300),)) for site in setup.sites))
+    whole = PlayedJob(job_of(setup)).play()
+    assert predict(setup).played_s == pytest.approx(whole.took_s, rel=0.02)
 
 
 def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
@@ -76,9 +70,8 @@ def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
 
 def test_short_first_rounds_cost_traffic() -> None:
     site = Site("a", 1.0, step_tokens=1, egress_per_gb=1.0)
-    steady = Prediction(
-        Setup(10**9, (site,), tokens=2400, pretrained=True), 8, 24, 24, "bf16", "bf16"
-    )
+    setup = Setup(10**9, (site,), tokens=2400, pretrained=True)
+    steady = Prediction(setup, 8, 24, 24, "bf16", "bf16", played_s=2400.0)
     assert steady.cost["egress"] == pytest.approx(100 * 2)
     # The first 80 rounds grow from 6 steps to 24, and take 1,152 steps. 52 more rounds follow.
     assert replace(steady, first_H=6).cost["egress"] == pytest.approx(132 * 2)
@@ -89,7 +82,8 @@ def test_short_first_rounds_cost_traffic() -> None:
     [(10**8, False, "isotropic"), (10**9, False, "mean"), (10**9, True, "mean")],
 )
 def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, rule: str) -> None:
-    assert predict(regions(2000.0, params=params, pretrained=pretrained)).rule == rule
+    setup = regions(2000.0, params=params, pretrained=pretrained)
+    assert Prediction(setup, 24, 24, 24, "int4", "int4").rule == rule
 
 
 @pytest.mark.parametrize(
@@ -124,13 +118,9 @@ def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
 def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
     predicted = Prediction(regions(1000.0), 24, 24, 24, "int4", "int4")
     site, bf16_s = predicted.setup.sites[0], 24e9 * 8 / 1e9
-    assert predicted.start_s == pytest.approx(2 * bf16_s)
-    assert replace(predicted, setup=regions(1000.0, pretrained=True)).start_s == pytest.approx(
-        bf16_s / 4
-    )
-    assert replace(predicted, setup=regions(1000.0, dtype="fp32")).start_s == pytest.approx(
-        4 * bf16_s
-    )
+    for changes, times in (({}, 2), ({"pretrained": True}, 1 / 4), ({"dtype": "fp32"}, 4)):
+        start_s = predict(regions(1000.0, steps=500, **changes)).start_s
+        assert times * bf16_s < start_s < times * bf16_s + 40, "reading the weights takes the rest"
     assert predicted.join_s(site) == pytest.approx(2 * bf16_s + 0.08)
     in_bucket = replace(predicted, setup=regions(1000.0, bucket=Bucket(latency_ms=0)))
     increments_s = 4 * encoded_bytes("int4", 12 * 10**9) * 8 / 1e9
@@ -244,7 +234,7 @@ def test_more_gpus_divide_a_sites_work() -> None:
         )
         for gpus, nodes in ((1, 1), ("H100:8", 2))
     )
-    assert one.learner_s == pytest.approx(16 * many.learner_s) and one.tau > many.tau
+    assert one.learner_s == pytest.approx(16 * many.learner_s)
     assert one.learner_bytes["device"] == 16 * many.learner_bytes["device"] == 8 * 10**9
 
 

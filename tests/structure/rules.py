@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 RANKS = """
-simulator > cli > demo > launch > node > integrations > runs > learner, syncer
+cli > demo > launch > node > integrations > runs > simulator > learner, syncer
 > links > merger > observe > store > tensors > protocol > core
 """
 """Packages only import from lines below their own, not from their own line."""

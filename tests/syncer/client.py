@@ -24,6 +24,7 @@ from websockets.sync.client import ClientConnection, connect
 
 from atoll.core.ids import Cut, CutId
 from atoll.core.messages import Fate, FragmentNews, News, Standing
+from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.state import TRAINING
 from atoll.protocol.addresses import Address
@@ -71,9 +72,7 @@ def settings_of(
 ) -> SyncerSettings:
     times = {"beat_s": 0.5, "silence_s": 5.0, "first_round_s": 2.0}
     protocol = ProtocolSettings(M=M, P=P, H=max(2, P), K=M, receipt="keep", **times)
-    run = RunSettings(
-        RUN, PENDING_LAYOUT, budget_tokens, max_away_s=5.0, last_round_s=1.0, rate_factor=1.0
-    )
+    run = RunSettings(RUN, PENDING_LAYOUT, budget_tokens, max_away_s=5.0, rate_factor=1.0)
     outer = OuterSettings(lr=0.7, momentum=0.9, ramp_merges=0)
     merge = MergeSettings("mean", outer, "bf16")
     return SyncerSettings(run, protocol, merge, ServiceSettings(**service))
@@ -327,7 +326,13 @@ class Client:
     def await_initialise(self) -> News:
         return self._await_news(lambda news: news.initialise, "the request for version 0")
 
+    def stop_loop(self) -> None:
+        """Stop training, and drop the work that wasn't sent. The end of a run waits for that."""
+        self.say(steps_ahead=0, origins=(self.step,) * self.layout.num_fragments)
+
     def await_phase(self, phase: str) -> News:
+        if phase == ENDED:
+            self.stop_loop()
         return self._await_news(lambda news: news.phase == phase and not news.refused, phase)
 
     def await_version(self, fragment: int, version: int = 0) -> FragmentNews:

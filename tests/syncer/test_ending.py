@@ -97,7 +97,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
     with running([*command, "--new"]) as process:
         client = begun(process.ready()["port"])
         merger = Merger(client)
-        for _ in range(4):
+        while client.news.phase == "training":
             merger.round()
         client.await_phase(ENDED)
         client.leave()

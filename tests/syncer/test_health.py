@@ -28,6 +28,7 @@ def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, A
         "why": "enough",
         "merged": merged,
         "budget": 100_000,
+        "share_trained": merged / 100_000,
         "tally": tally,
         "learners": {"a": learner, "b": learner},
         **other,

@@ -71,7 +71,7 @@ def launched_run(
     run: str, sites: list[str] | None, directory: Path | None, at: str = ""
 ) -> AbstractContextManager[FoundRun]:
     """Find a run by its file, its name or its folder."""
-    name, known = run, list(sites or ())
+    name, known = run, [site.strip().partition(" ")[0] for site in sites or ()]  # as for `up`
     folders = [directory] if directory else [folder_named(run).root, Path(run)]
     root = next((root for root in folders if RunFolder(root).invite.exists()), None)
     path = file_of_run(run, directory) if root is None or Path(run).is_file() else None

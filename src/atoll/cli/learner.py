@@ -56,7 +56,7 @@ def learner(
     ] = None,
     leave_s: Annotated[
         float,
-        typer.Option(metavar="S", help="Seconds allowed after SIGTERM to send the remaining work."),
+        typer.Option(metavar="S", help="Seconds to send the last work, on top of a link's needs."),
     ] = LEAVE_S,
     shard: Annotated[
         bool,

@@ -9,9 +9,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import log_to_stderr
+from atoll.core.settings import LEAVE_S
 from atoll.node.keeper import keep_site
 from atoll.node.orphans import take_over
-from atoll.node.part import STOP_S, part_in
+from atoll.node.part import part_in
 from atoll.node.syncer_job import keep_syncer
 from atoll.protocol.private import read_private
 
@@ -24,7 +25,7 @@ def part(
     log_to_stderr("info")
     own = read_private(file, part_in)
     if not probe:
-        take_over(file.parent, STOP_S)
+        take_over(file.parent, 2 * LEAVE_S)
     if own.is_syncer:
         code, why = keep_syncer(own, file.parent)
     else:

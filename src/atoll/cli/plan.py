@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Annotated, Any
@@ -51,6 +52,9 @@ def plan(
     return_s: Annotated[
         float, typer.Option(help="Seconds until an interrupted site comes back.")
     ] = 600,
+    syncer_mbit_s: Annotated[
+        float, typer.Option(help="Speed of the syncer's link; 0: no limit.")
+    ] = 0.0,
     price: Annotated[float, typer.Option(help="Hourly price per site.")] = 0.0,
     egress: Annotated[float, typer.Option(help="Price per GB of outgoing traffic.")] = 0.0,
     bucket: Annotated[
@@ -60,6 +64,10 @@ def plan(
     tokens: Annotated[
         str, typer.Option(help="Tokens to train on, such as 1T. Default: 20 per parameter.")
     ] = "",
+    steps: Annotated[
+        int,
+        typer.Option(min=0, help="The config's steps, instead of --tokens.", show_default=False),
+    ] = 0,
     money: Annotated[
         float, typer.Option("--money", "--budget", help="Money to spend, instead of --tokens.")
     ] = 0.0,
@@ -93,9 +101,14 @@ def plan(
             "params": count_of(params, "--params"),
             "pretrained": pretrained,
             "site": [site | {"name": f"site-{number}"} for number in range(1, sites + 1)],
-            "syncer": {"egress_per_gb": egress},
+            "syncer": {
+                "egress_per_gb": egress,
+                "up_mbit_s": syncer_mbit_s,
+                "down_mbit_s": syncer_mbit_s,
+            },
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
+            "steps": steps,
             "money": money,
         }
         found = predict(setup_from(request))
@@ -262,7 +275,10 @@ def _why_that_long(predicted: Prediction) -> str:
     took = short_duration(predicted.round_s)
     if predicted.pace.steps < predicted.H and predicted.pace.coding == USUAL:
         return f"{took}, which is the usual; {predicted.first_H} steps at first"
-    return f"{took}{WITH_BITS[predicted.pace.coding]}, because {reason(predicted.pace)}"
+    why = reason(replace(predicted.pace, alike_mbit_s=()))  # unlike a run, we know which link it is
+    if predicted.pace.link and predicted.is_syncers_link_full:
+        why = "of the syncer's link"
+    return f"{took}{WITH_BITS[predicted.pace.coding]}, because {why}"
 
 
 def _rates(up_bytes_s: float, down_bytes_s: float) -> str:

@@ -43,7 +43,7 @@ def run(
     leave_s: Annotated[
         float,
         typer.Option(
-            metavar="S", min=0, help="Seconds allowed after SIGTERM to send the remaining work."
+            metavar="S", min=0, help="Seconds to send the last work, on top of a link's needs."
         ),
     ] = LEAVE_S,
     start_s: Annotated[

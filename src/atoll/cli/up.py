@@ -52,7 +52,8 @@ def up(
             "--site",
             metavar="PLACE",
             help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
-            "ray://HEAD or sky://CLOUD. Repeat it for each site.",
+            "ray://HEAD or sky://CLOUD. Repeat it for each site. Words after the place are added "
+            "to that site's command: --site 'ssh://me@box --batch-size 2'.",
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="The run's name. Default: this folder's.")] = "",
@@ -291,16 +292,17 @@ def _next(launched: Launch) -> str:
     return f"{launched.repeat} to see it again. To fetch the model and clean up: {_down(launched)}"
 
 
-def _file_of(name: str, steps: int, launch: dict[str, Any], places: list[str], gpus: str) -> str:
+def _file_of(name: str, steps: int, launch: dict[str, Any], sites: list[str], gpus: str) -> str:
     """The run file that says the same as these options."""
     text = dump({"run": {"run": name, "budget_steps": steps}, "launch": launch})
     taken = [SYNCER]
-    for place in places:
+    for place, _, args in (site.strip().partition(" ") for site in sites):
         kind_of(place)  # a mistake in it would otherwise show as one in the site's name
         candidates = names_of(_name_for(place), len(taken) + 1)
         taken.append(next(candidate for candidate in candidates if candidate not in taken))
-        site = {"name": taken[-1], "on": place} | ({"gpus": gpus} if gpus else {})
-        text += f"\n[[site]]\n{dump(site)}"
+        table = {"name": taken[-1], "on": place, "args": args.strip(), "gpus": gpus}
+        given = {key: value for key, value in table.items() if value}
+        text += f"\n[[site]]\n{dump(given)}"
     return text
 
 

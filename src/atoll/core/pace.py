@@ -31,8 +31,7 @@ if that fits into the round, as site a's uplink does.
 **A new model needs `FEWEST_ROUNDS`.** In longer rounds its copies drift too far apart to be
 averaged well. The run can't help that, so it names those links in `few_rounds`.
 
-This is a pure function of what was measured. `syncer/pacing.py` applies it to a run, and `atoll
-plan` to the links that a user describes.
+This is a pure function of what was measured. `syncer/pacing.py` applies it to a run.
 """
 
 from __future__ import annotations
@@ -62,6 +61,8 @@ FEWEST_ROUNDS = 10
 """With fewer in the whole run, a new model may end much worse (docs/decisions/0069)."""
 LEAST_TRANSFER_S = 0.25
 """A fragment's transfer that is shorter than this is mostly latency, which fewer bits don't cut."""
+ALIKE_SPEED = 1.5
+"""Connections that share a link get its speed in parts that differ by less than this factor."""
 
 Speeds = dict[str, tuple[float, float]]
 """For some sites, the Mbit/s that each has and that it would need."""
@@ -126,6 +127,8 @@ class Pace:
     up_codings: dict[str, Coding] = field(default_factory=dict, hash=False)
     few_rounds: Speeds = field(default_factory=dict, hash=False)
     """The sites that are waited for, although that leaves a new model too few rounds."""
+    alike_mbit_s: tuple[float, ...] = ()
+    """If most sites are about as slow as `link`, their speeds. They may share the syncer's link."""
 
     def up_coding(self, name: str) -> Coding:
         """How this site should encode its cuts."""
@@ -203,7 +206,16 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
         down_coding=down,
         up_codings=up,
         few_rounds=_leaving_few_rounds(waited_for, timing, before),
+        alike_mbit_s=_alike_speeds(slowest, waited_for) if slowest else (),
     )
+
+
+def _alike_speeds(slowest: SiteLink, sites: Sequence[SiteLink]) -> tuple[float, ...]:
+    """See `Pace.alike_mbit_s`. A site only sees how fast its bytes move, and not what limits it."""
+    is_up = slowest.up_s >= slowest.down_s
+    speeds = [site.up_mbit_s if is_up else site.down_mbit_s for site in sites]
+    alike = [mbit_s for mbit_s in speeds if 0 < mbit_s <= ALIKE_SPEED * slowest.mbit_s]
+    return tuple(alike) if 2 * len(alike) > len(sites) > 1 else ()
 
 
 def _speeds(sites: Sequence[SiteLink], round_s: float, known: Speeds) -> Speeds:

@@ -9,13 +9,13 @@ is then as long as it would be on one machine with all the data. Three epochs, f
     c           deserts     150                450    different data adds up
 
 A length in steps doesn't add up: `max_steps = 500` at every site means 500 steps in all. If the
-sites disagree, the longest wins. Streams can't be told apart, so they count as the same data. Only
-trusted learners count, each with its latest plan.
+sites disagree, the config that reads the most rows wins. Streams can't be told apart, so they count
+as the same data. Only trusted learners count, each with its latest plan.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields
 
 from atoll.core.arithmetic import total
@@ -29,6 +29,7 @@ NO_LENGTH = Reason(
     "budget_steps in its run file",
 )
 NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted site has joined")
+ALL_TRAINED = "the run's data is trained"
 ALL_FINISHED = "the training has finished at every site"
 """Why a run ends whose loops have all ended by themselves, as with early stopping."""
 
@@ -52,6 +53,8 @@ class SitePlan:
     """Whether it trains on the model's own samples, as in reinforcement learning."""
     step_rows: int = 0
     """Rows per step; 0 if the run can't choose which rows its loader reads (`syncer/leases.py`)."""
+    step_size: int = 0
+    """How much data a step reads in all processes together: rows, or tokens if it counts those."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -69,8 +72,9 @@ class SitePlan:
             data=record["plan_data"],
             learning_rate=float(record["plan_learning_rate"]),
             clipping=float(record["plan_clipping"]),
-            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have these two
+            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have these
             step_rows=int(record.get("plan_step_rows", 0)),
+            step_size=int(record.get("plan_step_size", 0)),
         )
 
     def settings(self) -> dict[str, str]:
@@ -83,15 +87,16 @@ class SitePlan:
         }
 
 
-def length_of(plans: Iterable[SitePlan]) -> int:
-    """The run's length in steps; 0 if no plan has one."""
+def length_of(plans: Iterable[SitePlan], size_of: Callable[[SitePlan], int]) -> int:
+    """The run's length, if a plan's step counts `size_of` it; 0 if no plan has a length."""
     fixed = 0
     by_data: dict[str, int] = {}
     for plan in plans:
+        length = plan.steps * size_of(plan)
         if plan.epochs:
-            by_data[plan.data] = max(plan.steps, by_data.get(plan.data, 0))
+            by_data[plan.data] = max(length, by_data.get(plan.data, 0))
         else:
-            fixed = max(fixed, plan.steps)
+            fixed = max(fixed, length)
     return min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
 
 

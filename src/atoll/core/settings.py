@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import difflib
 import math
-from collections.abc import Mapping
+import operator
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any, Literal, get_args, get_type_hints
 
@@ -103,7 +104,8 @@ class ProtocolSettings:
     beat_s: float = field(default=2.0, metadata=INTERNAL)
     """A learner reports at least this often."""
     first_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Time limit for a round until upload times have been measured."""
+    """Time limit for a round's uploads until those have been measured. Steps are waited for on top
+    of it (`Round.is_early`)."""
     min_round_s: float = field(default=1.0, metadata=INTERNAL)
     """Lower bound on a round's time limit."""
     retry_s: float = field(default=1.0, metadata=INTERNAL)
@@ -207,9 +209,9 @@ class RunSettings:
     layout: str = field(metadata=INTERNAL)
     """Fingerprint of the fragments. Learners with a different one can't take part."""
     budget_tokens: int = 0
-    """The run ends when this many tokens are merged, counted over all learners."""
+    """The run ends when this many tokens are trained, counted over all learners."""
     budget_steps: int = 0
-    """Alternatively, the run ends when this many optimizer steps are merged. With neither, the
+    """Alternatively, the run ends when this many optimizer steps are trained. With neither, the
     length comes from the trainers' configs."""
     max_away_s: float = 120.0
     """How long an away learner keeps its place, cuts and data."""
@@ -224,7 +226,7 @@ class RunSettings:
     shares: dict[str, float] = field(default_factory=dict, hash=False)
     """The share of each site's data, by the site's name; 1 for the others. Implies "unlike"."""
     max_held_s: float = 3600.0
-    """With unlike data, the run ends if the model has had to wait this long for a site."""
+    """The longest wait for a site: for its unlike data, or at the end for its evaluation."""
     start: StartSetting = "auto"
     """Whether the model is new or pretrained when the run starts, see `tensors/start.py`."""
     rate_factor: float | Literal["auto"] = "auto"
@@ -236,8 +238,6 @@ class RunSettings:
     """Where version 0 comes from: the first learner, or a file on the syncer."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
     """Minimum wait for the next fragment of version 0 before asking another learner."""
-    last_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Time limit for a fragment's last round, on top of the time that the links need."""
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
     """Elements per fragment, used to weight averages over fragments. Empty means equal sizes."""
     up_bytes: int = field(default=0, metadata=INTERNAL)
@@ -284,6 +284,11 @@ class RunSettings:
         sizes = self.fragment_sizes or (1,) * len(counts)
         weighed = total(size * count for size, count in zip(sizes, counts, strict=True))
         return weighed // total(sizes)
+
+    def mean_over_fragments(self, amounts: Sequence[float]) -> float:
+        """The same, without rounding."""
+        sizes = self.fragment_sizes or (1,) * len(amounts)
+        return math.fsum(map(operator.mul, sizes, amounts)) / total(sizes)
 
 
 def from_mapping(values: Mapping[str, Any]) -> ProtocolSettings:

@@ -185,6 +185,8 @@ def _plan_of(trainer: Trainer) -> SitePlan:
     epochs = 0.0 if steps in (0, trainer.max_steps) else float(trainer.max_epochs)
     num_rows, digest = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
     step_rows = step_rows_of(trainer.train_dataloader, trainer.accumulate_grad_batches)
+    batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 0
+    step_size = step_rows or batch_size * trainer.accumulate_grad_batches * trainer.world_size
     if trainer.reload_dataloaders_every_n_epochs:  # the next epoch may have other data
         step_rows = 0
     # They have begun to read, in the same order as at every other site. Have them made again.
@@ -199,6 +201,7 @@ def _plan_of(trainer: Trainer) -> SitePlan:
         learning_rate=float(rate or 0),
         clipping=clipping,
         step_rows=step_rows,
+        step_size=step_size,
     )
 
 

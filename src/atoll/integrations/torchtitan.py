@@ -78,20 +78,26 @@ class TitanLearner:
         optimizers = list(engine.optim.optimizers)
         rate = float(optimizers[0].defaults["lr"])
         plan = SitePlan(
-            config.training.steps, learning_rate=rate, clipping=clipping_of(config.optim.max_norm)
+            config.training.steps,
+            learning_rate=rate,
+            clipping=clipping_of(config.optim.max_norm),
+            step_size=self._step_tokens(),
         )
         self.learner = join(engine.model_parts[0], optimizers, plan=plan)
         for scheduler in engine.optim.lr_schedulers:
             lr_by_progress(scheduler, config.training.steps)
         return is_loaded
 
-    def _step(self, step: Callable[[], Any]) -> Any:
-        norm = step()
+    def _step_tokens(self) -> int:
+        """The tokens of one step, in all processes together."""
         context = self._engine.parallelism_context
         num_replicas = context.get_mesh("dp").size() if context.dp_enabled else 1
         tokens = self._config.training.num_tokens_per_microbatch_per_dp_rank * num_replicas
-        tokens *= self._trainer.gradient_accumulation_steps
-        self._goes_on = self.learner.step(tokens=tokens // dist.get_world_size())
+        return int(tokens * self._trainer.gradient_accumulation_steps)
+
+    def _step(self, step: Callable[[], Any]) -> Any:
+        norm = step()
+        self._goes_on = self.learner.step(tokens=self._step_tokens() // dist.get_world_size())
         if not self._goes_on:
             leave_if_told(self.learner)
         return norm

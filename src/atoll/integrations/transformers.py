@@ -11,6 +11,7 @@ merged model, so early stopping and `load_best_model_at_end` are also based on t
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -135,6 +136,7 @@ class AtollCallback(TrainerCallback):
             clipping=clipping_of(args.max_grad_norm),
             is_rl=is_rl,
             step_rows=step_rows,
+            step_size=args.train_batch_size * args.gradient_accumulation_steps * _replicas(args),
         )
         self.learner = self._join(
             model, optimizer, tokenizer=processing_class, options=options, plan=plan
@@ -234,6 +236,13 @@ def _introduce_trainers() -> None:
         return (num_epochs, *rest)
 
     Trainer.set_initial_training_values = values
+
+
+def _replicas(args: TrainingArguments) -> int:
+    """How many processes read batches of their own. Those that split one model's work don't."""
+    config = getattr(args, "parallelism_config", None)
+    sharing = [getattr(config, name, 1) or 1 for name in ("tp_size", "cp_size", "sp_size")]
+    return max(1, int(args.world_size) // math.prod(sharing))
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:

@@ -53,7 +53,7 @@ if TYPE_CHECKING:  # it imports torch
     from atoll.runs.parameters import Parameters
 
 END_S = 600.0
-"""How long the last round may go without a merge. After that, the sites are stopped anyway."""
+"""How long a run may take to begin to end. After that, the sites are stopped anyway."""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 NO_SYNCER = Poll({}, "it isn't running")
 
@@ -65,14 +65,18 @@ def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
         say("ending the run")
     poll = _await_end(watcher, lambda _: False)
     if poll.status.get("phase") != ENDED:
-        why = poll.why or "its last round is stuck"
+        why = poll.why or "it can't save its last merges"
         raise UnreachableError(f"the run hasn't ended yet ({why}): see the syncer's log")
     return poll
 
 
 def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
-    """Ask the syncer to end the run, until it has, or no longer gets on with it."""
-    until_s, merged = time.monotonic() + END_S, 0
+    """Ask the syncer to end the run, and wait until it has.
+
+    The sites may be in the middle of a slow step, or an evaluation. The syncer knows how long to
+    wait for them (`core/syncer/ending.py`), so only its own trouble makes us give up.
+    """
+    until_s = time.monotonic() + END_S
     while True:
         poll = watcher.poll()
         if poll.status.get("phase") == ENDED or is_pointless(poll) or poll.silent_s > ANSWER_S:
@@ -80,8 +84,8 @@ def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
         if poll.answers and poll.status["phase"] != FINISHING:
             with suppress(UnreachableError):
                 ask_to_stop(watcher.invite)
-        if poll.status.get("phase") == FINISHING and poll.status["merged"] > merged:
-            until_s, merged = time.monotonic() + END_S, poll.status["merged"]
+        if poll.status.get("phase") == FINISHING and not poll.status.get("trouble"):
+            until_s = time.monotonic() + END_S
         if time.monotonic() > until_s:
             break
         time.sleep(2 * POLL_S)

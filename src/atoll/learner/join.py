@@ -92,10 +92,11 @@ class SiteOptions:
     join_s: float = 300.0
     """How long `join` may wait without progress, first for the syncer and then for the model."""
     leave_s: float = LEAVE_S
-    """How long the learner may take to send its remaining work when it leaves."""
+    """How long it may take to send its remaining work when it leaves, on top of the time that its
+    link needs. This counts from the end of its last step."""
     leave_on: tuple[signal.Signals, ...] = ()
-    """Signals, such as SIGTERM, after which `step()` returns False. The learner then has `leave_s`
-    to send its remaining work. A second signal ends the process immediately.
+    """Signals, such as SIGTERM, after which `step()` returns False. The learner then
+    sends its remaining work. A second signal ends the process immediately.
     """
     checkpoint: Path | None = None
     """A local folder in which to keep a copy of the run's model, so that a restart only downloads

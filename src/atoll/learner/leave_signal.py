@@ -1,8 +1,9 @@
-"""Lets a learner leave in time after a signal, such as SIGTERM before a spot machine is reclaimed.
+"""Lets a learner leave after a signal, such as SIGTERM before a spot machine is reclaimed.
 
-The handler only records the time. From then on `step()` returns False, and `close` sends the
-remaining work in the time that is left. A second signal ends the process immediately, except under
-`atoll run`. Other loops have to opt in with `leave_on`.
+The handler only takes note. From then on `step()` returns False, and `close` sends the remaining
+work. Nobody tells us how long the notice is, so the learner doesn't hurry: if it is killed first,
+the work that it has sent is still merged. A second signal ends the process immediately, except
+under `atoll run`. Other loops have to opt in with `leave_on`.
 """
 
 from __future__ import annotations
@@ -10,17 +11,11 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 from collections.abc import Sequence
 from types import FrameType
 
 from atoll.learner.errors import JoinError
 from atoll.protocol import site
-
-RESERVE_S = 5.0
-"""Time reserved for the process to exit, up to half of the total: with torch loaded, Python is slow
-to shut down.
-"""
 
 
 def require_main_thread(signals: Sequence[signal.Signals]) -> None:
@@ -37,7 +32,6 @@ class LeaveSignal:
         """Whether the signal to leave has arrived."""
         self.name = ""
         """The name of the signal that was received."""
-        self._given_s = 0.0
         self._before: dict[signal.Signals, object] = {}
 
     def listen(self, signals: Sequence[signal.Signals]) -> None:
@@ -53,15 +47,6 @@ class LeaveSignal:
         for number, handler in before.items():
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal() returned
 
-    def left_s(self, leave_s: float) -> float:
-        """How much of `leave_s` is left, counting from the signal."""
-        return max(0.0, self._given_s + leave_s - time.monotonic())
-
-    def limits_s(self, leave_s: float) -> tuple[float, float]:
-        """Split the time left: how long to send the remaining work, and how long to say goodbye."""
-        reserve_s = min(RESERVE_S, leave_s / 2)
-        return max(0.0, self.left_s(leave_s) - reserve_s), reserve_s / 2
-
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         if self.is_given and site.is_supervised():
             return  # the scheduler, the launcher and `atoll run` may each send one
@@ -69,5 +54,5 @@ class LeaveSignal:
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
             return
-        self._given_s, self.name = time.monotonic(), signal.Signals(number).name
+        self.name = signal.Signals(number).name
         self.is_given = True

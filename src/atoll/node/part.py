@@ -35,8 +35,9 @@ COPY_NOTES = "copy-notes"
 """Says which files of the working folder the site had written itself (`deleting.UNPACK_WORK`)."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
 """An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
-STOP_S = 45
-"""How long a part gets after SIGTERM. A learner takes up to 25 s to send its remaining work."""
+STOP_S = 900
+"""How long a part gets after SIGTERM. Its supervisor ends the command long before, unless that
+has very slow steps: it allows for the step under way, and for sending the remaining work."""
 MAX_DEATHS, REPLACE_S = 10, 3
 """How often in a row a supervisor may die, as when memory or the disk is full. The pause is
 `REPLACE_S` times the square of the count, which makes a quarter of an hour in all."""

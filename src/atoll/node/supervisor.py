@@ -67,7 +67,7 @@ class CommandLine:
     words: Sequence[str]
     env: dict[str, str]
     leave_s: float
-    """How long it gets to stop in order."""
+    """How long it gets to stop in order, unless its learners say that they need longer."""
     start_s: float = 0.0
     """How long it may take to begin joining the run; 0 means no limit."""
     keeps_stdout: bool = False
@@ -101,6 +101,11 @@ class Attempt:
         changes = (event for event in self.events if event.kind in ("joined", *site.LEAVING))
         latest = {event.pid: event.kind for event in changes}
         return "joined" in latest.values()
+
+    @property
+    def needed_s(self) -> float:
+        """How long its learners need to leave, once they have been told to."""
+        return max((float(event.text) for event in self.events if event.kind == "needs"), default=0)
 
     @property
     def has_crashed(self) -> bool:
@@ -214,7 +219,7 @@ class Supervisor:
             try:
                 self._watch(process, events, attempt, command.start_s)
                 fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
-                while self._may_still_leave(command.leave_s):
+                while self._may_still_leave(max(command.leave_s, attempt.needed_s)):
                     attempt.events, attempt.status = site.events_in(events), process.poll()
                     is_saving = attempt.has("over") and attempt.status is None
                     if not attempt.has_learner and not is_saving:

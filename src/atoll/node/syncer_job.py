@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.core.reasons import ENDED
-from atoll.node.part import STOP_S, Part, syncers_folder
+from atoll.node.part import Part, syncers_folder
 from atoll.node.restarts import Restarts
 from atoll.node.state import StateFile
-from atoll.node.supervisor import EXIT_S, STOPPED, Attempt, CommandLine, ExitReason, Supervisor
+from atoll.node.supervisor import STOPPED, Attempt, CommandLine, ExitReason, Supervisor
 from atoll.observe.page.history import load_history
 from atoll.observe.status import load_status
 from atoll.protocol import site
@@ -29,6 +29,8 @@ from atoll.threads import exit_on_crash, new_thread
 FENCED = 3
 """The syncer's exit code if another one has taken over the run."""
 POLL_S = 60.0
+LEAVE_S = 40.0
+"""How long it gets to write a last snapshot."""
 
 
 def keep_syncer(part: Part, home: Path) -> ExitReason:
@@ -59,7 +61,7 @@ class SyncerJob:
     def command(self) -> CommandLine:
         """See `Job`."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
-        return CommandLine(words, dict(os.environ), leave_s=STOP_S - 2 * EXIT_S)
+        return CommandLine(words, dict(os.environ), leave_s=LEAVE_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
         """See `Job`."""

@@ -85,9 +85,6 @@ class Health:
 
     def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
-        merged, budget = status.get("merged", 0), status.get("budget", 0)
-        if status.get("budget_steps"):  # these include the steps of a run that this one continues
-            merged, budget = status["merged_steps"], status["budget_steps"]
         self._count(now_s, status)
         state, why = self._state_of(now_s, status)
         if state != self._state:
@@ -98,7 +95,7 @@ class Health:
             "why": why,
             "for_s": now_s - self._since_s,
             "last_merge_s": now_s - self._merged_s if self._has_merged else None,
-            "progress": min(1.0, merged / budget) if budget else 0.0,
+            "progress": status.get("share_trained", 0.0),
             "tokens_per_s": tokens_per_s,
             "left_s": _left_s(status, tokens_per_s) if state in (HEALTHY, DEGRADED) else None,
             "participation": self._participation(),
@@ -254,7 +251,7 @@ def _left_s(status: Status, tokens_per_s: float) -> float | None:
         return shares_left_s
     if not (status.get("budget") and tokens_per_s):
         return None
-    return max(0, status["budget"] - status["merged"]) / tokens_per_s
+    return status["budget"] * (1 - status.get("share_trained", 0.0)) / tokens_per_s
 
 
 def _tokens_per_s(status: Status) -> float:

@@ -50,7 +50,8 @@ _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
     "step epoch turn first stop merged merged_cut budget fragment tau base heard versions rows "
-    "up_bytes_s down_bytes_s backlog period step_rows lease_items"
+    "up_bytes_s down_bytes_s backlog period step_rows lease_items step_size steps_ahead origins "
+    "done_step"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
@@ -59,6 +60,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("epochs", "learning_rate", "clipping"), _from(0, 1e18)),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
+    **dict.fromkeys(("done", "step_share"), _from(0, 1)),
     "position": _text(4096),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),

@@ -19,6 +19,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn
@@ -47,6 +48,7 @@ Kind = Literal[
     "unreachable",
     "mistake",
     "warning",
+    "needs",  # it was told to leave, and needs so many seconds for that
     "over",  # it has left because the run is over
     "done",  # it has left because its loop has ended
     "left",  # for any other reason
@@ -55,6 +57,7 @@ Kind = Literal[
 LEAVING = ("over", "done", "left")
 
 _has_left = threading.Event()
+_leaving_times_s: list[Callable[[], float]] = []
 
 
 class SiteEvent(NamedTuple):
@@ -81,11 +84,18 @@ def tell(kind: Kind, text: str = "") -> None:
         return
     if kind in LEAVING:
         _has_left.set()
+        _leaving_times_s.clear()  # it would keep the model in memory
     elif kind == "joining":
         _has_left.clear()
         new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
     with suppress(OSError), Path(os.environ[EVENTS]).open("a", encoding="utf-8") as file:
         file.write(json.dumps(SiteEvent(kind, os.getpid(), text)) + "\n")
+
+
+def allow_for_leaving(needed_s: Callable[[], float]) -> None:
+    """Say how long this process needs to leave. That depends on its steps and its link."""
+    if is_supervised():
+        _leaving_times_s[:] = [needed_s]
 
 
 def refuse(why: str) -> NoReturn:
@@ -111,6 +121,8 @@ def _leave_when_told() -> None:
     except OSError:  # the command started this process on another machine
         return
     if not _has_left.is_set():
+        limit_s = max([float(os.environ[LEAVE_S]), *(needed_s() for needed_s in _leaving_times_s)])
+        tell("needs", str(limit_s))
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(float(os.environ[LEAVE_S]))
+        time.sleep(limit_s)
         os._exit(TOLD_TO_STOP)  # it hangs, perhaps waiting for a process that is gone

@@ -5,9 +5,9 @@ parameters once per round. The size of the encoded model and the length of a rou
 load on each link, how much the syncer has to merge and write, and what the traffic costs. For
 example, 12 billion parameters take 6.4 GB. In 24 steps of 3 s, that is 710 Mbit/s.
 
-`predict` gets the length of a round from the function that a real run uses (`core/pace.py`). Where
-the run passes in what it has measured, `predict` passes in what the user has described. What each
-part costs was measured, and is in `costs.py`.
+`predict` plays the job in the simulator, with the real cores (`simulator/jobs.py`). That gives the
+run's time, its start and the length of its rounds. What each part costs was measured, and is in
+`costs.py`. Interruptions aren't played, but allowed for afterwards.
 """
 
 from __future__ import annotations
@@ -19,18 +19,20 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
-from atoll.core.pace import Pace, SiteLink, Timing, pace_of
-from atoll.core.settings import ProtocolSettings, SettingsError
+from atoll.core.pace import Pace
+from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
 from atoll.observe.tape.record import KEPT_BYTES
 from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.runs import costs
+from atoll.simulator.jobs import PlayedJob, TrainingJob
+from atoll.simulator.network import Island, Link
 from atoll.store.log.retention import FOLD_AT
 from atoll.syncer.settings import ServiceSettings, from_table, settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import BITS, FINE_TUNING, Codec, Rule, codec_of, rule_for_new
-from atoll.tensors.sizes import coding_sizes, encoded_bytes
+from atoll.tensors.sizes import encoded_bytes
 from atoll.tensors.tiles import TILE_NUMEL
 
 TOKENS_PER_PARAM = 20
@@ -67,6 +69,10 @@ class Site:
     gpus: Annotated[int, Meta(ge=0)] | Annotated[str, Meta(pattern=r"^(.*:)?\d+$")] = 8
     """On each node: a number, or a text such as "A100:8". The model is sharded over them."""
     nodes: Count = 1
+    load_s: Amount = 0.0
+    """How long it needs to load the model and the data."""
+    pauses: tuple[tuple[Count, Amount], ...] = ()
+    """For evaluating and saving: [100, 180] is a pause of 180 s after every 100 of its steps."""
 
     @property
     def num_processes(self) -> int:
@@ -116,7 +122,7 @@ class Setup:
     bucket: Bucket | None = None
     tokens: Annotated[int, Meta(ge=0)] = 0
     steps: Annotated[int, Meta(ge=0)] = 0
-    """Of all sites together, like a run file's `budget_steps`."""
+    """Of all sites together, like a run file's `budget_steps`. They have the largest batch."""
     money: Amount = 0.0
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
@@ -180,6 +186,12 @@ class Prediction:
     downlink: Codec
     pace: Pace = field(default_factory=Pace)
     """Why rounds take that long. The sites that are too slow aren't in `setup`."""
+    played_s: float = 0.0
+    """How long the run takes without interruptions."""
+    start_s: float = 0.0
+    """How long it takes until version 0 is saved, and all sites train."""
+    tau: int = 2
+    """The steps from a fragment's call to the install of its new version."""
 
     @property
     def rule(self) -> Rule:
@@ -234,52 +246,17 @@ class Prediction:
         """How this site will encode its work."""
         return codec_of(self.pace.up_coding(site.name), self.uplink)
 
-    def link_of(self, site: Site) -> SiteLink:
-        """A site's link as a run would measure it. All sites share the syncer's own link."""
-        sent, received = self.syncer_bytes_s
-        syncer = self.setup.syncer
-        up = max(_link_s(self.up_bytes_s, site.up_mbit_s), _link_s(received, syncer.down_mbit_s))
-        down = max(_link_s(self.down_bytes_s, site.down_mbit_s), _link_s(sent, syncer.up_mbit_s))
-        return SiteLink(
-            site.name,
-            up_s=up * self.round_s,
-            down_s=down * self.round_s,
-            up_mbit_s=self.up_bytes_s / MEGABIT_BYTES / up if up else 0.0,
-            down_mbit_s=self.down_bytes_s / MEGABIT_BYTES / down if down else 0.0,
-            tokens_per_s=site.tokens_s,
-        )
+    @property
+    def is_syncers_link_full(self) -> bool:
+        """Whether the syncer's link needs longer for a round than any site's."""
+        (sent, received), syncer = self.syncer_bytes_s, self.setup.syncer
+        fullness = max(_link_s(sent, syncer.up_mbit_s), _link_s(received, syncer.down_mbit_s))
+        return fullness > max(map(self.fullness, self.setup.sites))
 
     def round_trip_s(self, site: Site) -> float:
         """A message's round-trip time to the syncer."""
         bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
         return 2 * (site.latency_ms + bucket_ms) / 1000
-
-    def turnaround_s(self, site: Site) -> float:
-        """The time from a fragment's call to the arrival of its new version."""
-        numel = self.fragment_params
-        passing_s = costs.FIRST_PROCESS_S * numel / 2
-        up_s = max(passing_s, _link_s(encoded_bytes(self.uplink_of(site), numel), site.up_mbit_s))
-        down_s = max(passing_s, _link_s(encoded_bytes(self.downlink, numel), site.down_mbit_s))
-        coding_s = self._coding_s(site) / self.P
-        return coding_s + up_s + self.merge_s + down_s + self.round_trip_s(site)
-
-    @property
-    def start_s(self) -> float:
-        """How long version 0 takes. Sites with the same pretrained model share the upload, and
-        train meanwhile. Otherwise the slowest site may upload it, and the others then download it.
-        """
-        sites, num_bytes = self.setup.sites, encoded_bytes(self.setup.dtype, self.setup.params)
-        syncer, speeds = self.setup.syncer, [site.up_mbit_s for site in sites]
-        storing_s = costs.START_S * num_bytes / 2 / self._carrying_cores
-        if self.setup.pretrained or len(sites) == 1:
-            together = sum(speeds[: 1 + self.P]) if all(speeds) else 0.0
-            return max(
-                storing_s, _link_s(num_bytes, together), _link_s(num_bytes, syncer.down_mbit_s)
-            )
-        up_s = max(storing_s, *(_link_s(num_bytes, mbit_s) for mbit_s in speeds))
-        shared_s = _link_s((len(sites) - 1) * num_bytes, syncer.up_mbit_s)
-        down_s = max(_link_s(num_bytes, site.down_mbit_s) for site in sites)
-        return up_s + (down_s if self.setup.bucket else max(shared_s, down_s))
 
     def join_s(self, site: Site) -> float:
         """How long a late learner needs to download the model in fp32. That is the last snapshot
@@ -293,12 +270,6 @@ class Prediction:
         else:
             num_bytes += num_increments * encoded_bytes(self.downlink, params)
         return max(serving_s, _link_s(num_bytes, site.down_mbit_s)) + self.round_trip_s(site)
-
-    @property
-    def tau(self) -> int:
-        """The value that `tau = "auto"` will pick: the longest turnaround in steps, plus one."""
-        slowest_s = max(map(self.turnaround_s, self.setup.sites))
-        return max(1, math.ceil(slowest_s / self.step_s)) + 1
 
     # ------------------------------------------------------------ the syncer
 
@@ -322,6 +293,12 @@ class Prediction:
     def _carrying_cores(self) -> float:
         """A process can't use more than one core for its connections."""
         return BUSY * max(1, self.num_mergers)
+
+    @property
+    def storing_s(self) -> float:
+        """How long the syncer needs to receive and store version 0."""
+        num_bytes = encoded_bytes(self.setup.dtype, self.setup.params)
+        return costs.START_S * num_bytes / 2 / self._carrying_cores
 
     @property
     def cpu_s(self) -> dict[str, float]:
@@ -467,13 +444,14 @@ class Prediction:
         of_site = {what: num * size for what, size in needs._asdict().items()}
         return of_site | {"device": needs.device}
 
-    def _coding_s(self, site: Site) -> float:
+    def coding_s(self, site: Site) -> float:
+        """How long each process of a site needs to encode and decode its share in a round."""
         return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes
 
     @property
     def learner_s(self) -> float:
-        """How long each process of that site needs to encode and decode its share in a round."""
-        return self._coding_s(self.smallest_site)
+        """The same for the smallest site."""
+        return self.coding_s(self.smallest_site)
 
     @property
     def learner_cores(self) -> float:
@@ -507,11 +485,7 @@ class Prediction:
             most = self.setup.money / sum(hour.values())
             traffic = self._traffic_factor(most) * hour.pop("egress")
             return self.setup.money / (sum(hour.values()) + traffic)
-        if self.setup.steps:
-            steps_s = sum(self.goodput_of(site) / site.step_s for site in self.setup.sites)
-            return self.setup.steps / steps_s / HOUR_S
-        tokens = self.setup.tokens or TOKENS_PER_PARAM * self.setup.params
-        return tokens / self.tokens_s / HOUR_S
+        return self.played_s / self.goodput / HOUR_S
 
     def _traffic_factor(self, hours: float) -> float:
         """How many times as many rounds a run of this length has, because the first are shorter."""
@@ -599,30 +573,64 @@ def _link_s(num_bytes: float, mbit_s: float) -> float:
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
 
-def predict(setup: Setup) -> Prediction:
-    """What a run with default settings will do on these links."""
+def _at_its_shortest(setup: Setup) -> Prediction:
+    """The run with default settings, if nothing made its rounds longer."""
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
     protocol = settings.protocol.for_model(setup.params)
-    shortest = Prediction(
-        setup,
-        P=protocol.P,
-        H=protocol.H,
-        first_H=protocol.period_steps(0),
-        uplink=settings.uplink,
-        downlink=settings.merge.downlink_codec,
+    codecs = (settings.uplink, settings.merge.downlink_codec)
+    return Prediction(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
+
+
+def job_of(setup: Setup) -> TrainingJob:
+    """What the simulator needs to know."""
+    run, syncer = _at_its_shortest(setup), setup.syncer
+    tokens = setup.tokens or TOKENS_PER_PARAM * setup.params
+    if setup.money:
+        tokens = max(1, round(run.hours * HOUR_S * run.tokens_s))
+    # The syncer writes to a bucket once, however many sites read from it.
+    up_mbit_s = syncer.up_mbit_s * (len(setup.sites) if setup.bucket else 1)
+    return TrainingJob(
+        setup.params,
+        tuple(_island_of(site, run) for site in setup.sites),
+        {site.name: site.step_tokens for site in setup.sites},
+        steps=setup.steps,
+        tokens=0 if setup.steps else min(tokens, LARGEST_BUDGET),
+        is_new=not setup.pretrained,
+        dtype=setup.dtype,
+        merging_s=run.merging_s,
+        storing_s=run.storing_s,
+        syncer_link=Link(
+            up_bytes_s=up_mbit_s * MEGABIT_BYTES, down_bytes_s=syncer.down_mbit_s * MEGABIT_BYTES
+        ),
     )
-    timing = Timing(
-        step_s=shortest.step_s,
-        shortest_steps=protocol.H,
-        run_steps=max(1.0, shortest.hours * HOUR_S / shortest.step_s),
-        merging_s=shortest.merging_s,
-        coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, setup.params)),
-        num_fragments=protocol.P,
-        is_new_model=not setup.pretrained,
+
+
+def _island_of(site: Site, run: Prediction) -> Island:
+    link = Link(
+        delay_s=run.round_trip_s(site) / 2,
+        up_bytes_s=site.up_mbit_s * MEGABIT_BYTES,
+        down_bytes_s=site.down_mbit_s * MEGABIT_BYTES,
     )
-    pace = pace_of([shortest.link_of(site) for site in setup.sites], timing, Pace())
+    both_ways_s = run.coding_s(site) + costs.FIRST_PROCESS_S * run.setup.params
+    return Island(
+        site.name,
+        site.step_s,
+        link=link,
+        joins_at_s=site.load_s,
+        weights="same" if run.setup.pretrained else "",
+        num_processes=site.num_processes,
+        coding_s=both_ways_s / 2 / run.P,
+        pauses=site.pauses,
+    )
+
+
+def predict(setup: Setup) -> Prediction:
+    """What a run with default settings will do on these links."""
+    shortest = _at_its_shortest(setup)
+    played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
+    pace = played.pace
     counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
-    uplinks = [codec_of(pace.up_coding(site.name), settings.uplink) for site in counting]
+    uplinks = [codec_of(pace.up_coding(site.name), shortest.uplink) for site in counting]
     return replace(
         shortest,
         uplink=max(uplinks, key=lambda codec: BITS[codec]),
@@ -631,4 +639,7 @@ def predict(setup: Setup) -> Prediction:
         H=max(shortest.H, pace.steps),
         first_H=max(shortest.first_H, pace.steps),
         pace=pace,
+        played_s=played.took_s,
+        start_s=played.start_s,
+        tau=played.tau,
     )

@@ -61,6 +61,8 @@ class SiteTable:
     gpus: int | str = 0
     """GPUs per node: 8, or "A100:8"."""
     command: str = ""
+    args: str = ""
+    """Words to add to the command at this site, such as a smaller batch."""
     setup: str = ""
     image: str = ""
     env: dict[str, str] = field(default_factory=dict)
@@ -234,7 +236,8 @@ def _table(table: Mapping[str, Any], predicted: type, where: str, launch: Launch
         if not _VARIABLE.fullmatch(variable):  # don't repeat it: it may include a secret's value
             raise SettingsError("secrets and env need names of variables, such as HF_TOKEN")
     is_spot = found.spot or table.get("interruptions_per_hour") or found.options.get("use_spot")
-    return replace(found, env=launch.env | found.env, spot=bool(is_spot))
+    command = f"{found.command} {found.args}".strip() if found.command else ""
+    return replace(found, command=command, args="", env=launch.env | found.env, spot=bool(is_spot))
 
 
 def _keys(kind: type) -> set[str]:

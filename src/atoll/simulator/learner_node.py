@@ -12,9 +12,9 @@ from atoll.core import events as ev
 from atoll.core.ids import Cut, digest_of_weights
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.lease_reader import LeaseReader
-from atoll.core.learner.state import JOINING, LEAVING, OVER, READING, TRAINING
+from atoll.core.learner.state import OVER, READING, TRAINING
 from atoll.core.syncer.leases import LEASES_AHEAD
-from atoll.simulator.network import Island
+from atoll.simulator.network import Island, Link
 from atoll.simulator.wire import Wire
 
 if TYPE_CHECKING:
@@ -24,6 +24,8 @@ RECONNECT_S = 0.5
 MEASURED_AFTER_S = 5.0
 """A real driver knows a link's speed after a few tiles. Here a fragment travels in one piece."""
 READ_OWN_S = 1.0
+IDLE_CROSSING_S = 0.001
+"""The time between two boundaries while the loop takes no steps."""
 UNLIMITED_BYTES_S = 10**12
 ITEMS_PER_STEP = 4
 """Items of the data set that a simulated step trains on."""
@@ -52,8 +54,13 @@ class LearnerNode:
         self.boast = 1
         """The learner claims this many times the tokens that it has trained."""
         self.connection = 0
+        self.queued: list[fx.CutOrder | fx.InstallOrder] = []
+        """Orders that wait for a buffer. `cuts` and `installs` are ready for the next boundary."""
         self.cuts: dict[int, fx.CutOrder] = {}
         self.installs: dict[int, fx.InstallOrder] = {}
+        self.has_stopped = self._is_about_to_stop = self._is_about_to_cross = False
+        self._agreed_tokens = 0
+        """The tokens that all of its processes know of."""
         self.step = 0
         self.tokens = 0
         self.pace_s = 0.0
@@ -65,7 +72,7 @@ class LearnerNode:
         self.repeats = 0
         """How many items it has trained on again, for lack of leased ones."""
         self.sizes = world.conditions.sizes
-        self.wire = Wire(lambda: self.island.link, lambda: world.clock.now_s)
+        self.wire = Wire(self._link, lambda: world.clock.now_s)
 
     # ------------------------------------------------------------ the process
 
@@ -75,9 +82,10 @@ class LearnerNode:
         self.process_number += 1
         self.alive, self.frozen = True, False
         self.core = LearnerCore(self.world.settings, self.name, self.world.layout)
-        self.cuts, self.installs = {}, {}
+        self.queued, self.cuts, self.installs = [], {}, {}
+        self.has_stopped = self._is_about_to_stop = self._is_about_to_cross = False
         self.connection, self.waiting = 0, []
-        self.step = self.tokens = 0
+        self.step = self.tokens = self._agreed_tokens = 0
         self.pace_s = 0.0
         self.over_code, self.own_bases = "", set()
         self.leases, self.repeats = LeaseReader(), 0
@@ -85,7 +93,6 @@ class LearnerNode:
         process, plan = f"{self.name}#{self.process_number}", self.world.payload.plan(self.name)
         training = self.world.payload.training(self.name)
         self.tell(ev.JoinAsked(process, plan, bool(self.island.weights), training))
-        self._schedule_step()
 
     def kill(self) -> None:
         """SIGKILL: the process is gone, with everything in its memory."""
@@ -128,6 +135,8 @@ class LearnerNode:
 
     def leave(self, limit_s: float = 30.0) -> None:
         """The loop ends, and the learner leaves the run."""
+        if self.alive and self._agreed_tokens < self.tokens:
+            self._boundary()
         self.tell(ev.LeaveAsked("the loop is over", limit_s))
 
     def cut_link(self) -> None:
@@ -152,18 +161,23 @@ class LearnerNode:
         self.world.arm(
             self.name, self.core, lambda: self.tell(ev.Tick()), lambda: self.process_number
         )
+        if self.has_stopped and not self._must_stop and self.core.state.phase == TRAINING:
+            self.has_stopped = self._is_about_to_stop = False  # the run has become longer
+            self._schedule_step()
+            self._after(0.0, self._boundary)
+        if self._is_idle and (self.queued or self.cuts or self.installs):
+            self._cross_soon()
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
             case fx.Say():
                 self.world.send_up(self, effect.message)
-            case fx.CutOrder():
-                self.cuts[effect.fragment] = effect
-            case fx.InstallOrder():
-                self.installs[effect.fragment] = effect
-                if self.core.state.phase == JOINING:
-                    self._after(0.0, self._boundary)
+            case fx.CutOrder() | fx.InstallOrder():
+                self.queued.append(effect)
+                if self.island.num_processes == 1:
+                    self._make_ready(self.island.num_buffers)
             case fx.Withdraw():
+                self.queued = [order for order in self.queued if order.fragment != effect.fragment]
                 self.cuts.pop(effect.fragment, None)
                 self.installs.pop(effect.fragment, None)
             case fx.Upload():
@@ -177,12 +191,15 @@ class LearnerNode:
             case fx.UploadInitial():
                 self._upload_initial(effect.fragments)
             case fx.ReadOwn():
-                self._after(READ_OWN_S, self._read_own)
+                coding_s = self.world.settings.P * self.island.coding_s
+                self._after(READ_OWN_S + coding_s, self._read_own)
             case fx.UseLease():
                 self.leases.begin_life(self.core.state.incarnation)
                 self.leases.take(effect.lease)
-            case fx.Joined() if self.world.run.dataset_items:
-                self._after(0.0, self._ask_for_data)
+            case fx.Joined():
+                self._schedule_step()
+                if self.world.run.dataset_items:
+                    self._after(0.0, self._ask_for_data)
             case fx.Over():
                 self.over_code = effect.reason.code
                 link = self.island.link
@@ -204,23 +221,66 @@ class LearnerNode:
         """Do an optimizer step. Returns the tokens that the learner claims for it."""
         return self.boast * self.world.payload.step(self.name)
 
+    @property
+    def _must_stop(self) -> bool:
+        return self.core.state.must_stop or bool(self.core.state.ended_why)
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the loop only waits, and so carries out orders at once."""
+        return self.has_stopped or self.core.state.phase != TRAINING
+
     def _loop(self) -> None:
-        phase = self.core.state.phase
-        if phase == OVER:
+        """A step ends, unless the loop is stalled."""
+        if self._is_idle:
             return
-        if self.world.clock.now_s >= self.stalled_until_s:
-            if phase == TRAINING:
-                self.tokens += self._train()
-                self.step += 1
-                self._pace()
-                self._use_data()
-            if phase in (TRAINING, LEAVING):
-                self._boundary()
-        self._schedule_step()
+        if self.world.clock.now_s < self.stalled_until_s:
+            self._schedule_step()
+            return
+        self._agreed_tokens = self.tokens
+        self.tokens += self._train()
+        self.step += 1
+        self._pace()
+        self._use_data()
+        is_alone = self.island.num_processes == 1
+        must_stop = self._must_stop if is_alone else self._is_about_to_stop
+        self._is_about_to_stop = self._must_stop
+        self._boundary(has_stepped=True)
+        pause_s = sum(for_s for steps, for_s in self.island.pauses if self.step % steps == 0)
+        if must_stop:
+            self.has_stopped = True
+            self._boundary()
+        elif pause_s:
+            self.tell(ev.BusySince("evaluation"))
+            self._after(pause_s, lambda: self.tell(ev.BusyOver()))
+            self._after(pause_s, self._schedule_step)
+        else:
+            self._schedule_step()
 
     def _pace(self) -> None:
-        self.pace_s = self.pace_s or self.island.step_s
-        self.pace_s += 0.2 * (self.island.step_s - self.pace_s)
+        """Like a real loop, it only knows its step time after the second step."""
+        if self.step > 1:
+            self.pace_s = self.pace_s or self.island.step_s
+            self.pace_s += 0.2 * (self.island.step_s - self.pace_s)
+
+    def _cross_soon(self) -> None:
+        def cross() -> None:
+            self._is_about_to_cross = False
+            if self._is_idle and self.core.state.phase != OVER:
+                self._boundary()
+
+        if not self._is_about_to_cross:
+            self._is_about_to_cross = True
+            self._after(max(IDLE_CROSSING_S, self.stalled_until_s - self.world.clock.now_s), cross)
+
+    def _make_ready(self, num_buffers: int) -> None:
+        """Give the next orders the buffers that are free."""
+        while self.queued and len(self.cuts) + len(self.installs) < num_buffers:
+            order = self.queued.pop(0)
+            if isinstance(order, fx.CutOrder):
+                self.cuts[order.fragment] = order
+            else:
+                self.installs[order.fragment] = order
 
     def _use_data(self) -> None:
         """Note which leased items the step used. If there were too few, the loop repeated some."""
@@ -240,15 +300,23 @@ class LearnerNode:
         self.leases.wants = False
         self.tell(ev.DataLow(LEASES_AHEAD))
 
-    def _boundary(self) -> None:
+    def _boundary(self, has_stepped: bool = False) -> None:
         for _, install in sorted(self.installs.items()):
             self.world.payload.install(self.name, install)
         cuts, installs = self._cuts_due(), tuple(sorted(self.installs))
         for fragment in cuts:
             self.world.payload.cut(self.name, fragment, self.cuts.pop(fragment).id.number)
         self.installs = {}
+        is_alone = self.island.num_processes == 1
+        if is_alone or not has_stepped:
+            self._agreed_tokens = self.tokens
+        # Several processes say what is ready before this boundary's buffers are free again.
+        num_in_use = 0 if is_alone else len(cuts) + len(installs)
+        self._make_ready(self.island.num_buffers - num_in_use)
+        steps_ahead = 0 if self.has_stopped else 1 if is_alone else 2
+        counts = (self.step, self._agreed_tokens, self.pace_s)
         figures = self.world.payload.figures(self.name)
-        self.tell(ev.Boundary(self.step, self.tokens, self.pace_s, cuts, installs, figures))
+        self.tell(ev.Boundary(*counts, cuts, installs, figures, steps_ahead))
         if self.leases.wants:
             self._ask_for_data()
 
@@ -257,6 +325,23 @@ class LearnerNode:
         return tuple(sorted(self.cuts))
 
     # ------------------------------------------------------------ the network
+
+    def _link(self) -> Link:
+        """Its own link, or its part of the syncer's if that is less."""
+        own, shared = self.island.link, self.world.conditions.syncer_link
+        if not (self.connection and (shared.up_bytes_s or shared.down_bytes_s)):
+            return own
+        connected = [node for node in self.world.learners.values() if node.connection]
+        num_senders = self._num_sending_initial() or len(connected)
+        return replace(
+            own,
+            up_bytes_s=_slower(own.up_bytes_s, shared.down_bytes_s / max(1, num_senders)),
+            down_bytes_s=_slower(own.down_bytes_s, shared.up_bytes_s / max(1, len(connected))),
+        )
+
+    def _num_sending_initial(self) -> int:
+        nodes = self.world.learners.values()
+        return sum(bool(node.connection) and node.core.state.is_sending_initial for node in nodes)
 
     def _connect(self) -> None:
         if self._reaches_the_syncer and not self.connection:
@@ -311,7 +396,7 @@ class LearnerNode:
             self.world.syncer.contribute(cut, body, defect)
             self.tell(ev.Uploaded(cut.id))
 
-        self._after(took_s, done)
+        self._after(self.island.coding_s + took_s, done)
 
     def _fetch(self, order: fx.Fetch) -> None:
         connection = self.connection
@@ -335,7 +420,7 @@ class LearnerNode:
                 return
             self.tell(ev.Fetched(order.fragment, version))
 
-        self._after(took_s, done)
+        self._after(took_s + self.island.coding_s, done)
 
     def _send_up(self, num_bytes: int) -> float:
         """Send a body and measure the link. Returns the seconds until it has arrived."""
@@ -388,6 +473,7 @@ class LearnerNode:
         # Islands without `weights` leave this unmeasured, so that runs whose first round begins
         # with unknown links are simulated too.
         took_s = self._send_up(size) if self.island.weights else self.wire.send_up_s(size)
+        took_s = max(took_s, self.world.conditions.storing_s * self._num_sending_initial())
         connection = self.connection
 
         def sent() -> None:
@@ -413,3 +499,8 @@ class LearnerNode:
                     action()
 
         self.world.clock.after(delay_s, run)
+
+
+def _slower(*rates_bytes_s: float) -> float:
+    """The lowest rate, where 0 means no limit."""
+    return min(filter(None, rates_bytes_s), default=0.0)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+from atoll.tensors.sizes import MAX_BUFFERS
+
 
 @dataclass(frozen=True, slots=True)
 class Link:
@@ -40,7 +42,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Island:
-    """One learner of a simulated run: its pace, its link, and when it joins."""
+    """One learner of a simulated run: its pace, its link, and when it has loaded and joins."""
 
     name: str
     step_s: float = 1.0
@@ -50,3 +52,11 @@ class Island:
     is_guest: bool = False
     weights: str = ""
     """A name for the weights that it loads. Without one, it always downloads version 0."""
+    num_processes: int = 1
+    """Several processes agree on everything a step later (`learner/island/together.py`)."""
+    num_buffers: int = MAX_BUFFERS
+    """How many cuts and installs can be ready for a boundary."""
+    coding_s: float = 0.0
+    """How long it needs to encode or decode a fragment."""
+    pauses: tuple[tuple[int, float], ...] = ()
+    """For evaluating and saving: after every so many steps, a pause of so many seconds."""

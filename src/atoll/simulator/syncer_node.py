@@ -96,8 +96,6 @@ class SyncerNode:
                 _key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.contributions
             }
             digest = self.world.payload.merge(order, bodies)
-            for contribution in order.contributions:
-                self.contributions.pop(_key(contribution.cut), None)
             self._durable(ev.MergeRecovered(order, digest))
             size = self.world.run.coding_sizes.get(order.coding, 1.0)
             self.increment_sizes[order.fragment].append(size)
@@ -110,7 +108,12 @@ class SyncerNode:
                 took_s=busy_s,
                 is_new_model=self.world.conditions.is_new_model,
             )
-            self._after(half_s, lambda: self.tell(merged))
+            self._after(half_s, lambda: report(merged))
+
+        def report(merged: ev.Merged) -> None:
+            for contribution in order.contributions:
+                self.contributions.pop(_key(contribution.cut), None)
+            self.tell(merged)
 
         self._after(self._busy_until_s - now_s + half_s, durable)
 

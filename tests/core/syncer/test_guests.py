@@ -37,7 +37,7 @@ class Run:
         settings = ProtocolSettings(M=len(islands) + 1, P=4, guest_share=share)
         self.world = World(settings, RunSettings("run", "layout", 10**12, **run), [*islands, x])
         self.x, self.state = self.world.learners["x"], self.world.syncer.core.state
-        self.influence = Counter[str]()
+        self.influence, self.weights = Counter[str](), Counter[str]()
         self.world.recorders.append(self._record)
 
     def _record(self, party: str, now_s: float, event: object, effects: list[fx.Effect]) -> None:
@@ -45,6 +45,7 @@ class Run:
             whole = sum(part.weight for part in merge.contributions)
             for part in merge.contributions:
                 self.influence[part.cut.id.learner] += part.weight / whole * part.scale
+                self.weights[part.cut.id.learner] += part.weight
 
     def merged_of(self, name: str) -> float:
         """The share of its settled work that was merged."""
@@ -160,9 +161,9 @@ def test_guest_with_eight_gpus_counts_in_full_if_its_invite_says_so() -> None:
     run.world.run_for(100.0)
     assert "guests counts: x" in run.world.syncer.core.status()["remark"]
     run.world.syncer.tell(ev.Invited("x", is_guest=True, step_tokens=800))
-    run.influence.clear()
+    run.weights.clear()
     run.world.run_for(200.0)
-    assert run.influence["x"] / run.influence["a"] == pytest.approx(8 * 8, rel=0.1)
+    assert run.weights["x"] / run.weights["a"] == pytest.approx(8 * 8, rel=0.1)
     assert not run.world.syncer.core.status()["remark"]
 
 

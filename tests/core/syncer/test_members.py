@@ -421,7 +421,7 @@ def test_merged_tokens_are_weighted_by_fragment_size() -> None:
     assert syncer.core.status()["merged"] == 750
 
 
-def test_run_ends_after_last_rounds_at_the_budget() -> None:
+def test_run_with_sites_of_atoll_0_4_ends_when_its_budget_is_merged() -> None:
     syncer = HandSyncer("a", silence_s=100.0, run={"budget_tokens": 1000, "max_away_s": 120.0})
     syncer.round("a")
     assert [(news.merged, news.budget) for news in news_in(syncer.out)] == [(400, 1000)]
@@ -432,9 +432,10 @@ def test_run_ends_after_last_rounds_at_the_budget() -> None:
     syncer.merge()
     assert phases_in(syncer.out) == {"a": FINISHING}
     assert calls_in(syncer.out) == {0: {"a"}}, "one more round"
-    syncer.wait(31.0)  # no cut arrives
-    last = news_in(syncer.out)[-1]
-    assert (last.phase, last.why) == (ENDED, "the budget of 1,000 tokens was reached")
+    syncer.steps(1)
+    syncer.arrive("a")
+    last = news_in(syncer.merge())[-1]
+    assert (last.phase, last.why) == (ENDED, "the run's data is trained")
     assert syncer.core.status()["phase"] == "ended"
     syncer.wait(1000.0)
     assert syncer.core.next_deadline_s() == NEVER
@@ -470,7 +471,7 @@ def test_stopped_run_stays_ended_after_a_restart() -> None:
     syncer = HandSyncer("a", run={"budget_tokens": 1000})
     syncer.round("a")
     syncer(ev.StopAsked("enough"))
-    syncer.wait(31.0)
+    syncer.leave("a")
     syncer.crash()
     assert syncer.core.state.phase == "ended"
     syncer.run = replace(syncer.run, budget_tokens=2000)
@@ -527,14 +528,6 @@ def test_large_cut_is_accepted_after_a_long_outage_but_not_from_a_new_learner() 
         assert codes_told == ([] if name == "b" else ["miscounted"])
 
 
-def test_huge_first_cut_does_not_end_the_run() -> None:
-    syncer = HandSyncer("a", run={"budget_tokens": 1000})
-    syncer.steps(4)
-    syncer.arrive("a", end_token=10**12)
-    syncer.merge()
-    assert syncer.core.state.phase == "training"
-
-
 def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
@@ -571,7 +564,7 @@ def test_stop_while_the_begin_is_being_written_is_not_forgotten() -> None:
     syncer(ev.StopAsked("enough"))
     syncer.hold_back = False
     syncer(ev.Persisted(record.number))
-    assert syncer.core.state.phase == "finishing"
+    assert (syncer.core.state.phase, syncer.core.state.why) == (ENDED, "enough")
 
 
 def test_stop_before_version_0_ends_the_run_at_once() -> None:
@@ -584,6 +577,7 @@ def test_stop_before_version_0_ends_the_run_at_once() -> None:
 def test_no_new_learner_joins_in_the_last_rounds() -> None:
     syncer = begun()
     syncer.join("a")
+    syncer.steps(1)
     syncer(ev.StopAsked("enough"))
     syncer.hello("b", "p")
     (rejected,) = refusals_in(syncer.out)
@@ -765,10 +759,11 @@ def test_crash_while_a_learner_joins_gives_one_life(durable: bool) -> None:
 def test_last_rounds_and_the_end_survive_a_restart() -> None:
     syncer = begun()
     syncer.join("a")
+    syncer.steps(1)
     syncer(ev.StopAsked("enough"))
     assert syncer.core.state.phase == "finishing"
     syncer.crash()
-    syncer.wait(syncer.run.last_round_s)
+    syncer.wait(syncer.run.max_away_s)
     assert syncer.core.state.phase == "ended", "the last rounds had no learners"
     syncer.crash()
     assert syncer.core.state.phase == "ended"

@@ -216,7 +216,7 @@ def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
     run, _ = own_data_in_epochs()
     run.go(100)
     getattr(run["b"], fault)(*[10_000] * (fault == "stall"))
-    assert "budget" in ended(run)["why"] and run.now_s < 450
+    assert "is trained" in ended(run)["why"] and run.now_s < 450
 
 
 @pytest.mark.slow
@@ -226,7 +226,7 @@ def test_retiring_the_site_lets_the_run_go_on() -> None:
     run["b"].kill()
     run.go(200)
     run.world.syncer.tell(ev.RetireAsked("b"))
-    assert "budget" in ended(run)["why"]
+    assert "is trained" in ended(run)["why"]
 
 
 @pytest.mark.slow

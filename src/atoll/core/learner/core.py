@@ -68,8 +68,8 @@ RESEND_INITIAL_S = 120.0
 """If the syncer still asks for the initial weights this long after they were sent, it lost some."""
 MAX_NON_FINITE = 3
 """After this many cuts in a row with infinite or NaN values, the learner gives up."""
-UNCOUNTED_S = 1800.0
-"""A learner whose link is too slow gives up after this long without a merge of its work."""
+UNCOUNTED_S, UNCOUNTED_PERIODS = 1800.0, 2
+"""A learner whose link is too slow gives up once both have passed without a merge of its work."""
 LAST_VERSIONS_S = 300.0
 """After the end of a run, how long to wait for its last versions while none of them arrives."""
 NO_FINAL_MODEL = "no_final_model"
@@ -150,15 +150,18 @@ class LearnerCore:
                 "lower the learning rate, and use bf16 instead of fp16 parameters"
             )
             self._leave(text, NON_FINITE, failed=True)
-        elif state.now_s >= state.uncounted_since_s + UNCOUNTED_S:
-            text = (
-                f"none of its work was merged for {UNCOUNTED_S / 60:.0f} minutes: {state.warning}"
-            )
+        elif state.now_s >= state.uncounted_since_s + self._uncounted_limit_s():
+            minutes = self._uncounted_limit_s() / 60
+            text = f"none of its work was merged for {minutes:.0f} minutes: {state.warning}"
             self._leave(text, TOO_SLOW, failed=True)
         elif state.phase == LEAVING and self._fragments.has_sent_everything:
             self._leave(state.leave_why)
         elif state.ended_why:
             self._end_with_run()
+
+    def _uncounted_limit_s(self) -> float:
+        period_s = max(self.settings.H, self.state.paced_steps) * self.state.pace_s
+        return max(UNCOUNTED_S, UNCOUNTED_PERIODS * period_s)
 
     def _order_initial_upload(self) -> None:
         state, P = self.state, self.settings.P
@@ -359,6 +362,8 @@ class LearnerCore:
             backlog=self._fragments.backlog(),
             initial_digest="" if state.begun else state.own_digest,
             knows_codings=True,
+            steps_ahead=0 if state.has_stopped else state.steps_ahead,
+            origins=state.origins,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -406,7 +411,6 @@ class LearnerCore:
                 return  # a newer message, which covers this one, arrived first
             if news.epoch > state.epoch and news.merged < state.merged:
                 # A restart never loses a merge, so this was `atoll rollback`, which ends all lives.
-                state.merged = news.merged
                 self._out.note("rollback", "the run was rolled back: loading its older model")
             state.epoch, state.heard = news.epoch, news.number
             self._apply_news(news)
@@ -434,11 +438,12 @@ class LearnerCore:
             state.rate_factor = news.rate_factor
             self._out.note("scaling", SCALED.format(factor=news.rate_factor))
         state.is_asked_for_initial = news.initialise and not state.begun
-        if news.merged >= state.merged:  # it drives learning rates, so only a rollback lowers it
-            state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
-        if news.phase == FINISHING and not state.finishing:
-            state.finishing = True
-            self._out.note("finishing", "the run is ending: each fragment gets one last round")
+        state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
+        state.done = max(news.done, news.merged / news.budget)  # Atoll 0.4 only sends the second
+        state.done_step, state.step_share = state.steps_before + news.done_step, news.step_share
+        if news.must_stop and not state.must_stop:
+            self._out.note("finishing", "the run is ending: sending the remaining work")
+        state.must_stop = news.must_stop
         if news.phase == ENDED and not state.ended_why:
             state.ended_why = f"the run is over: {news.why}"
             state.end_at_s = state.now_s + LAST_VERSIONS_S
@@ -523,6 +528,10 @@ class LearnerCore:
             )
             return
         stepped = event.step > state.loop_step
+        has_changed = stepped or bool(event.cuts) or event.steps_ahead != state.steps_ahead
+        if state.steps_ahead == 0 and event.steps_ahead:
+            state.stepped_s = state.now_s  # the loop goes on after all
+        state.steps_ahead = event.steps_ahead
         state.loop_step, state.loop_tokens, state.pace_s = event.step, event.tokens, event.pace_s
         state.figures = event.figures
         if stepped:
@@ -535,7 +544,7 @@ class LearnerCore:
                 state.positions = [*others, at][-LEASES_REMEMBERED:]
             state.taken = []
         # A learner without a life only reports to ask for one, and once per beat is enough.
-        self._must_report = bool(state.incarnation) and (stepped or bool(event.cuts))
+        self._must_report = bool(state.incarnation) and has_changed
 
     # ------------------------------------------------------------ leaving
 
@@ -551,6 +560,7 @@ class LearnerCore:
         state.leave_why = event.why
         state.settle_at_s = state.now_s + event.limit_s / 2
         state.leave_at_s = state.now_s + event.limit_s
+        self._must_report = True
         self._fragments.leave()
 
     def _leave(self, why: str, code: str = "left", failed: bool = False) -> None:
@@ -571,10 +581,12 @@ class LearnerCore:
         """What became of this life's training, in percentages that add up to 100."""
         trained, ledgers = self.state.tokens, [holding.ledger for holding in self.state.holdings]
         merged = total(ledger.merged + ledger.in_flight for ledger in ledgers)
+        # With several processes, a cut has the work of one more step than its tokens say.
+        whole_ones = [ledger for ledger in ledgers if ledger.sent_step == self.state.steps]
+        others = [ledger for ledger in ledgers if ledger.sent_step < self.state.steps]
+        merged += total(ledger.open(trained) for ledger in whole_ones)
         overwritten = total(ledger.dropped.get("overwritten", 0) for ledger in ledgers)
-        # A learner trains on during the last round, which takes minutes on a thin link. Calling
-        # those steps "lost" would make a healthy run look faulty.
-        too_late = total(ledger.open(trained) for ledger in ledgers) if has_run_ended else 0
+        too_late = total(ledger.open(trained) for ledger in others) if has_run_ended else 0
         whole = trained * len(ledgers)
 
         # Round the running sums, and not each part by itself.
@@ -585,7 +597,7 @@ class LearnerCore:
         if overwritten:
             parts.append(f"{up_to_overwritten - up_to_merged}% was overwritten during merges")
         if up_to_late > up_to_overwritten:
-            parts.append(f"{up_to_late - up_to_overwritten}% came too late for the last round")
+            parts.append(f"{up_to_late - up_to_overwritten}% came too late for the run's end")
         if up_to_late < 100:
             parts.append(f"{100 - up_to_late}% was lost (dropped by the syncer, or never sent)")
         return ", ".join(parts)

@@ -141,9 +141,14 @@ class LearnerFragments:
 
     def _called(self, news: msg.FragmentNews) -> None:
         holding = self.state.holdings[news.fragment]
-        if not news.call or news.call < holding.last_call or self.state.phase == LEAVING:
+        state = self.state
+        if not news.call or news.call < holding.last_call:
             return
-        holding.last_call, self.state.tau = news.call, news.tau
+        if state.phase == LEAVING and not state.must_stop:
+            return  # it calls itself: see `_call_last`
+        holding.last_call, state.tau = news.call, news.tau
+        if state.has_stopped and holding.ledger.sent_step == state.steps:
+            return  # an earlier cut has all of its work
         # The same call may come several times. It is answered once, or again if that cut was
         # refused. A cut that is ordered but not taken yet answers the newest call.
         is_answered = any(cut.call == news.call for cut in holding.ledger.outstanding)
@@ -381,7 +386,7 @@ class LearnerFragments:
             self._out.add(
                 fx.Forget(id, holding.number, Reason("empty", "there is no new work to send"))
             )
-            if state.phase != TRAINING:  # there is no next step
+            if state.phase != TRAINING or state.has_stopped:  # there is no next step
                 holding.call = 0
             return
         holding.tried = ledger.origin
@@ -506,7 +511,10 @@ class LearnerFragments:
             return False
         held = [cut for cut in holding.ledger.outstanding if holding.ledger.holds(cut)]
         # If no version has come out since a cut's base, the next version may contain that cut.
-        may_be_merging = any(cut.base >= holding.latest for cut in held)
+        # A fragment isn't called while it is being merged, though.
+        may_be_merging = holding.call == LAST_CUT and any(
+            cut.base >= holding.latest for cut in held
+        )
         return may_be_merging or holding.base < holding.merged_in
 
     def _is_racing(self, holding: Holding) -> bool:

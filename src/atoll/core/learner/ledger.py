@@ -115,6 +115,11 @@ class FragmentLedger:
         """Whether some of the work in the parameters is in flight."""
         return self._covered_end() > self.origin
 
+    @property
+    def sent_step(self) -> int:
+        """The step up to which all work is settled or in flight."""
+        return max([self.origin_step, *(cut.at_step for cut in self.outstanding)])
+
     def open(self, trained: int) -> int:
         """Tokens that aren't in any cut yet."""
         return trained - self._covered_end()

@@ -167,6 +167,8 @@ class LearnerState:
     """The loop's counts when this life began."""
     tokens_before: int = 0
     pace_s: float = 0.0
+    steps_ahead: int | None = None
+    """See `Standing`."""
     stepped_s: float = 0.0
     """When the last step ended."""
     figures: dict[str, float] = field(default_factory=dict)
@@ -207,7 +209,11 @@ class LearnerState:
     """How much of the run's budget is merged, in tokens or steps."""
     budget: int = 0
     in_steps: bool = False
-    finishing: bool = False
+    done: float = 0.0
+    """This and the next fields are from the newest `News`."""
+    done_step: int = 0
+    step_share: float = 0.0
+    must_stop: bool = False
     ended_why: str = ""
     """Why the run ended, if it has. Each download that moves puts off `end_at_s`, the deadline for
     the last versions."""
@@ -243,14 +249,19 @@ class LearnerState:
         return self.loop_step - self.steps_before
 
     @property
+    def origins(self) -> tuple[int, ...]:
+        """See `Standing`."""
+        return tuple(holding.ledger.origin_step for holding in self.holdings)
+
+    @property
     def settled(self) -> int:
-        """How much of the learner's work is settled, in budget units, averaged over fragments."""
-        ledgers = [holding.ledger for holding in self.holdings]
-        if self.in_steps:
-            before, origins = self.steps_before, [ledger.origin_step for ledger in ledgers]
-        else:
-            before, origins = self.tokens_before, [ledger.origin for ledger in ledgers]
-        return before + total(origins) // len(origins)
+        """The loop's step up to which its work is merged or dropped, averaged over fragments."""
+        return self.steps_before + total(self.origins) // len(self.holdings)
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the loop has stopped training."""
+        return self.steps_ahead == 0 or self.phase == LEAVING
 
     def enter(self, phase: str) -> None:
         """Enter the next phase."""

@@ -196,12 +196,12 @@ def _unmerged(state: SyncerState, H: int, now_s: float) -> list[str]:
     """The live learners whose work should be in a fragment's newest version by now, but isn't."""
     if min((fragment.version for fragment in state.fragments), default=0) < 1:
         return []
-    merged = merged_in(state.fragments)
+    merged, due_steps = merged_in(state.fragments), NEW_PERIODS * max(H, state.paced_steps)
     return [
         member.name
         for member in state.roster.live()
-        if member.step >= NEW_PERIODS * max(H, state.paced_steps)
-        and now_s >= member.merged_s + UNMERGED_S
+        if member.step >= due_steps
+        and now_s >= member.merged_s + max(UNMERGED_S, due_steps * member.pace_s)
         and member.name not in merged
     ]
 

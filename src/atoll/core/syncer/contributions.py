@@ -32,7 +32,7 @@ from atoll.core.arithmetic import median
 from atoll.core.effects import Contribution
 from atoll.core.ids import Cut
 from atoll.core.reasons import Reason
-from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.roster import Member
 
 MANY_ROUNDS = 6
@@ -120,15 +120,6 @@ def capped_sum(count: int, tokens: int) -> int:
     count beyond 2**64 would crash the syncer.
     """
     return min(count + tokens, BEYOND_COUNT)
-
-
-def budget_spent(tokens: int, steps: int, run: RunSettings, budget: int) -> int:
-    """How much of the budget a cut uses, in the budget's unit.
-
-    The result is capped at half of the budget: the first learner's claims can't be checked against
-    anyone else's, and no single cut should be able to end a run.
-    """
-    return min(steps if run.unit == "steps" else tokens, max(1, budget // 2))
 
 
 def contribution_of(

@@ -28,7 +28,7 @@ this round from a's side.
                                         claims are trusted)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
     scaling.py   the learning rate      with rising_loss.py (whether it is too high)
-    phases.py    from version 0 to the end of the run
+    phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
     leases.py    who trains on what
     news.py      what learners are told
 
@@ -57,7 +57,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings, check_together
-from atoll.core.syncer import guests, pacing, scaling, shares
+from atoll.core.syncer import guests, pacing, progress, scaling, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD
@@ -70,6 +70,7 @@ from atoll.core.syncer.state import FINISHING, SyncerState, check_restored, new_
 from atoll.core.syncer.status import CoreStatus, status_of
 
 NEWS = Reason("news", "what it has not heard yet")
+MOST_STEPS_AHEAD = 2
 
 
 class SyncerCore:
@@ -208,6 +209,7 @@ class SyncerCore:
         is_back = self._members.came_back(member)
         is_newer = said.number > member.said.number
         stepped = is_newer and said.step > member.step and said.tokens >= member.tokens
+        is_first_step, had_stopped = stepped and not member.step, member.has_stopped
         if is_newer:  # an older report only shows that the learner is alive
             member.said = said
         # Update the learner's counts first, or rounds would expect too few tokens from it.
@@ -216,8 +218,9 @@ class SyncerCore:
         presence_changed = is_back
         if is_newer:
             presence_changed |= self._update_busy(member)
-        if presence_changed:
+        if presence_changed or is_first_step:
             self._rounds.presence_changed(member)
+        progress.recount(state, self.settings, self.run, member)
         is_due = False
         if stepped:
             is_due = state.schedule.report(member.name, said.step)
@@ -233,9 +236,10 @@ class SyncerCore:
             self._grant_leases(member)
             self._rounds.check_cuts(member)
         # If the learner hasn't acknowledged the latest news within a beat, resend the news.
+        # After a step it also needs the run's progress, for its learning rate.
         is_unheard = member.heard(state.epoch) < member.told
-        is_lost = is_unheard and now_s >= member.told_s + self.settings.beat_s
-        if is_back or is_lost:
+        is_due_news = (is_unheard or stepped) and now_s >= member.told_s + self.settings.beat_s
+        if is_back or is_due_news or member.has_stopped != had_stopped:
             self._out.notify([member.name])
         if is_newer and said.leaving:
             self._members.leave(member)
@@ -261,6 +265,10 @@ class SyncerCore:
             return f"{said.pace_s} s for a step"
         if not 0 <= said.step_age_s < NEVER or said.ahead < 0:
             return f"a step {said.step_age_s} s ago, {said.ahead} leases ahead"
+        if len(said.origins) not in (0, len(self.state.fragments)):
+            return f"{len(said.origins)} origins"
+        if not 0 <= (said.steps_ahead or 0) <= MOST_STEPS_AHEAD:
+            return f"{said.steps_ahead} steps ahead"
         cuts = (*said.sending, *said.sent)
         if len(cuts) > MAX_CUTS * len(self.state.fragments):
             return f"{len(cuts)} cuts under way"

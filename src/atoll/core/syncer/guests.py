@@ -60,12 +60,6 @@ def trusted_live(state: SyncerState) -> list[Member]:
     return [member for member in state.roster.live() if member.name not in state.guests]
 
 
-def trusted_pausing(state: SyncerState) -> list[Member]:
-    """The learners in an announced pause, such as an evaluation, that aren't guests."""
-    roster = state.roster
-    return [roster.members[name] for name in roster.pausing() if name not in state.guests]
-
-
 def may_call(state: SyncerState, fragment: Fragment, quorum: int) -> bool:
     """Whether a fragment is due for K trusted learners, or for all of them if there are fewer.
 

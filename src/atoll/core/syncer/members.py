@@ -18,6 +18,7 @@ A learner that left on purpose keeps its data until its remaining work is merged
 from __future__ import annotations
 
 import heapq
+from dataclasses import replace
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -27,7 +28,7 @@ from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, SitePlan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.syncer import scaling, shares
+from atoll.core.syncer import progress, scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.guests import has_trusted
 from atoll.core.syncer.leases import lease_size
@@ -94,6 +95,14 @@ class Members:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
         name, state = said.learner, self.state
         reason = self._refusal(said)
+        old = state.roster.present(name)
+        is_successor = reason is None or reason.code == FINISHING
+        if is_successor and old and old.state == AWAY and old.process != said.process:
+            if state.phase == FINISHING:  # the run needn't wait for it any longer
+                self._lose(old, "a new process has started there")
+                return
+            if old.has_stopped:
+                self._lose(old, "a new process has started there")
         if reason is not None:
             self._reject(said, reason)
             return
@@ -143,9 +152,10 @@ class Members:
         """Whether a config is longer than it was for this site or this data. Only that reopens a
         run that has ended: a late site with data of its own doesn't.
         """
-        plans = self.state.plans
-        earlier = [old.steps for who, old in plans.items() if who == name or old.data == plan.data]
-        return bool(earlier) and plan.steps > max(earlier)
+        plans, size_of = self.state.plans, self.state.size_of
+        earlier = [old for who, old in plans.items() if who == name or old.data == plan.data]
+        longest = max((old.steps * size_of(old) for old in earlier), default=NEVER)
+        return plan.steps * size_of(plan) > longest
 
     def _refusal(self, said: msg.Standing) -> Reason | None:
         """Why a process can't take part; None if it can."""
@@ -243,7 +253,8 @@ class Members:
         # Its config and its data may change the run.
         length = state.length(self.run)
         if length != length_before:
-            self.out.note("length", f"with {name}'s config and data, the run has {length:,} steps")
+            steps = state.in_config_steps(length, self.run)
+            self.out.note("length", f"with {name}'s config and data, the run has {steps:,} steps")
         if length > length_before and state.phase == ENDED:
             self._phases.reopen(f"{name}'s config has become longer")
         if shares.sharing(state, self.run) and not had_shares:
@@ -347,6 +358,17 @@ class Members:
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
 
+    def _lose(self, member: Member, why: str) -> None:
+        """End the life of a learner that is away. If it was sending its last work, as on a spot
+        machine that is being reclaimed, what has arrived is still merged.
+        """
+        code = LEFT if member.has_stopped else LOST
+        member.said = replace(member.said, is_done=False)
+        self._depart(member, code, why, member.since_s, missing=LOST_LINK)
+        if code == LEFT:
+            self._life_ends_later(member, self.state.now_s)
+            self.release_settled()
+
     def _depart(self, member: Member, code: str, why: str, since_s: float, missing: str) -> None:
         """End a life without starting a new one. If the site is expected back, `missing` says why
         it is missing.
@@ -367,6 +389,8 @@ class Members:
         if code == LEFT and member.said.is_done:
             fields["is_done"] = "yes"
         self.out.record("departed", fields, reason, wait=False)
+        if code == LEFT:
+            progress.recount(self.state, self.settings, self.run, member)
         self._rounds.recount()
         self._rounds.close_and_call()
 
@@ -443,8 +467,7 @@ class Members:
                 # Its remaining work is still waiting for a merge, but others may have its data now.
                 state.leases.give_back(incarnation, state.guests)
             elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
-                why = f"it was away for {max_away_s:g} s"
-                self._depart(member, LOST, why, member.since_s, missing=LOST_LINK)
+                self._lose(member, f"it was away for {max_away_s:g} s")
             elif member.state == AWAY:
                 heapq.heappush(state.life_ends, (state.now_s + max_away_s, incarnation, name))
 
@@ -452,7 +475,9 @@ class Members:
         """The syncer restarted: everybody is away, and gets the full `max_away_s`."""
         self.state.life_ends.clear()
         self.state.asking.clear()
+        self.state.unmerged = 0.0
         for member in self.state.roster.members.values():
+            member.unmerged = 0.0
             member.began_s = -NEVER  # we don't know how long the syncer was down
             if member.state != LEFT:
                 self.state.roster.disconnect(member)

@@ -35,6 +35,7 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import ending, progress
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import link_warnings
 from atoll.core.syncer.leases import Lease
@@ -56,6 +57,7 @@ def news_for(
     fates = fates_of(state, settings, member)
     # If a cut was refused, its round may still want another one: repeat the call.
     again = {fate.fragment for fate in fates}
+    again |= {fragment.number for fragment in state.fragments if ending.is_called(fragment, member)}
     fragments = [
         _fragment_news(fragment, member, settings)
         for fragment in state.fragments
@@ -63,7 +65,7 @@ def news_for(
     ]
     unused = state.leases.waiting(member.incarnation)
     leases = [_granted(lease) for lease in unused if lease.changed > heard]
-    skipped = state.skipped(run)
+    skipped, length = state.skipped(run), state.length(run)
     return msg.News(
         epoch=state.epoch,
         number=state.number,
@@ -72,8 +74,8 @@ def news_for(
         incarnation=member.incarnation,
         phase=state.phase,
         why=state.why,
-        merged=skipped + min(state.spent, state.length(run)),
-        budget=skipped + state.length(run),
+        merged=state.in_config_steps(skipped + min(state.spent, length), run),
+        budget=max(1, state.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(fragments),
@@ -86,6 +88,10 @@ def news_for(
         coding=state.pace.up_coding(member.name),
         rate_factor=state.rate_factor,
         lease_items=state.leases.size if state.leases.is_for(member.plan) else 0,
+        done=progress.share_done(state, run),
+        done_step=member.step + (member.said.steps_ahead or 0) if member.step else 0,
+        step_share=min(1.0, progress.step_worth(state, run, member) / max(1, skipped + length)),
+        must_stop=progress.must_stop(state, run),
     )
 
 
@@ -109,6 +115,8 @@ def _fragment_news(
         merged_cut, merged_in = mark.cut, mark.version
     if round is not None and round.awaits(member.name):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
+    elif ending.is_called(fragment, member):
+        call, tau = fragment.round_number, settings.H
     return msg.FragmentNews(
         fragment.number, fragment.version, fragment.digest, merged_cut, merged_in, call, tau
     )

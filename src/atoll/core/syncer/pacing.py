@@ -30,7 +30,7 @@ from collections.abc import Iterable
 from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
 from atoll.core.ids import USUAL, Cut
-from atoll.core.pace import Pace, SiteLink, Timing, pace_of
+from atoll.core.pace import HEADROOM, Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import guests, shares
 from atoll.core.syncer.admission import refusal
@@ -84,7 +84,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     state.measuring = []
     if may_pause:
         state.measuring = [
-            member.name for member in members if _is_being_measured(member, state, settings)
+            member.name for member in members if is_being_measured(member, state, settings)
         ]
     return state.call_at_s < NEVER
 
@@ -122,7 +122,7 @@ def _has_an_old_learner(members: list[Member], state: SyncerState) -> bool:
     return any(said.incarnation and not said.knows_codings for said in reports)
 
 
-def _is_being_measured(member: Member, state: SyncerState, settings: ProtocolSettings) -> bool:
+def is_being_measured(member: Member, state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether a trusted learner is waiting for a direction of its link whose speed isn't known."""
     said = member.said
     if member.state == AWAY or member.name in state.guests:
@@ -169,6 +169,16 @@ def _download_s(member: Member, run: RunSettings) -> float:
     return run.down_bytes / bytes_s if bytes_s else 0.0
 
 
+def fewest_steps_for(members: Iterable[Member], settings: ProtocolSettings) -> int:
+    """The shortest period in which these learners can cut and install every fragment.
+
+    With several processes, each of those holds a buffer for two steps. Four buffers are then just
+    enough for one fragment per step.
+    """
+    is_delayed = any((member.said.steps_ahead or 0) > 1 for member in members)
+    return math.ceil(HEADROOM * settings.P) if is_delayed and settings.follows_links else 0
+
+
 def allowance_s(state: SyncerState, settings: ProtocolSettings) -> float:
     """How much longer a round may wait because of the links. It closes once all cuts are in.
 
@@ -178,21 +188,10 @@ def allowance_s(state: SyncerState, settings: ProtocolSettings) -> float:
     return 2 * state.pace.period_s / settings.P
 
 
-def last_allowance_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
-    """The same for the last round, in which all fragments are called at once.
-
-    A learner may have to fetch a fragment's previous version before it can send its cut.
-    """
-    if not settings.follows_links:
-        return 0.0
-    members = [
-        member
-        for member in (*guests.trusted_live(state), *guests.trusted_pausing(state))
-        if _has_a_link(member, state) and member.name not in state.pace.too_slow
-    ]
-    return 2 * max(
-        (_download_s(member, run) + _upload_s(member, run) for member in members), default=0.0
-    )
+def all_bytes_s(member: Member, run: RunSettings) -> float:
+    """The same for all of a learner's remaining work. It may have to catch up before it can cut."""
+    missed_rounds = member.said.backlog / len(member.through)
+    return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
 
 def _links_of(
@@ -228,7 +227,8 @@ def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
     Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
     """
     calls_s = [state.fragments[cut.fragment].called_s(cut.call) for cut in member.said.sending]
-    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + member.pace_s
+    steps_s = (2 * (member.said.steps_ahead or 1) - 1) * member.pace_s  # until it has cut
+    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
 
 
 def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step_s: float) -> float:
@@ -242,7 +242,7 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
         if member.name not in state.guests and member.step and member.pace_s
     ]
     if run.unit == "steps":
-        per_s = math.fsum(1 / member.pace_s for member in training)
+        per_s = math.fsum(state.size_of(member.plan) / member.pace_s for member in training)
     else:
         per_s = math.fsum(member.tokens_per_s for member in training)
     return max(1.0, state.length(run) / per_s / step_s) if per_s else math.inf
@@ -279,4 +279,10 @@ def reason(pace: Pace) -> str:
     if pace.link is None:
         return "the syncer can't merge faster"
     for_now = ", until it has caught up" if pace.link.is_catching_up else ""
+    if pace.alike_mbit_s and not for_now:
+        whole, num_sites = math.fsum(pace.alike_mbit_s), len(pace.alike_mbit_s)
+        return (
+            f"of the syncer's link ({shown_speed(whole)} for {num_sites} sites), unless each of "
+            f"theirs has only {shown_speed(whole / num_sites)}"
+        )
     return f"of {pace.link.name}'s link ({shown_speed(pace.link.mbit_s)}){for_now}"

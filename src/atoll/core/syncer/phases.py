@@ -1,8 +1,8 @@
 """The phases of a run, from version 0 to its end.
 
     initialising   nothing is merged until version 0 of every fragment is on disk
-    training       until the budget is merged, or somebody stops the run
-    finishing      one last round of each fragment, so that the last steps count
+    training       until the run's data is trained (`progress.py`), or somebody stops the run
+    finishing      the sites stop, and send their remaining work (`ending.py`)
     ended
 
 `NEXT_PHASES` says which may follow which. Two cases are rare: a run that is stopped before version
@@ -24,7 +24,9 @@ first, and sites with like links share the work. They all train meanwhile (`lear
 from __future__ import annotations
 
 from atoll.core.events import NEVER
+from atoll.core.plans import ALL_TRAINED
 from atoll.core.reasons import ENDED, Reason
+from atoll.core.syncer import progress
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
@@ -52,16 +54,20 @@ class Phases:
     def advance(self) -> None:
         """After every event: start the next phase, or ask for version 0, if it is time."""
         state, fragments = self.state, self.state.fragments
+        had_to_stop = progress.must_stop(state, self.run)
+        progress.update(state, self._rounds.settings, self.run)
+        if progress.must_stop(state, self.run) != had_to_stop:
+            self.out.notify(state.roster.members)
         if state.proposed or state.phase == ENDED:
             return
+        if state.phase == FINISHING:
+            self._rounds.collect_last_work()
         if state.phase == TRAINING and state.stop_why:
             self._propose(FINISHING, state.stop_why)
-        elif state.phase == TRAINING and self._is_budget_spent():
-            budget = state.skipped(self.run) + state.length(self.run)
-            text = f"the budget of {budget:,} {self.run.unit} was reached"
-            self._propose(FINISHING, text)
+        elif state.phase == TRAINING and progress.is_trained(state, self.run):
+            self._propose(FINISHING, ALL_TRAINED)
         elif state.phase == FINISHING and all(fragment.final for fragment in fragments):
-            self._propose(ENDED, state.why)
+            self._propose(ENDED, state.why + self._missing_work())
         elif state.phase == INITIAL and state.stop_why:
             self._propose(ENDED, state.stop_why)
         elif state.phase == INITIAL and all(fragment.version >= 0 for fragment in fragments):
@@ -71,9 +77,14 @@ class Phases:
                 self._name_initialiser()
             self._name_helpers()
 
-    def _is_budget_spent(self) -> bool:
-        """Version 0 may be saved before any learner has joined, and brought the run's length."""
-        return 0 < self.state.length(self.run) <= self.state.spent
+    def _missing_work(self) -> str:
+        """What to add to the reason for the end, if work was lost after the sites had stopped."""
+        state, run = self.state, self.run
+        missing = state.in_config_steps(state.length(run) - state.spent, run)
+        if state.why != ALL_TRAINED or missing <= 0:
+            return ""
+        share = 1 - state.spent / state.length(run)
+        return f", but {missing:,} {run.unit} ({share:.1%}) didn't reach the model"
 
     def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
@@ -92,10 +103,10 @@ class Phases:
         if state.phase == TRAINING and any(member.step for member in state.roster.live()):
             self._rounds.call_due()  # fragments have become due while version 0 was on its way
         if state.phase == FINISHING:
-            self._rounds.finish()
+            self._rounds.stop_rounds()
 
     def stop(self, why: str) -> None:
-        """End the run early. If training has begun, each fragment first gets a last round."""
+        """End the run early. If training has begun, the sites first send their remaining work."""
         if self.state.phase in (INITIAL, TRAINING) and not self.state.stop_why:
             self.state.stop_why = why or "somebody stopped it"
 
@@ -118,8 +129,7 @@ class Phases:
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new}")
-        if state.phase == FINISHING:
-            self._rounds.finish()
+        state.finishing_s = state.now_s
 
     # ------------------------------------------------------------ version 0
 

@@ -13,12 +13,12 @@ So a round waits for a slow learner only if that learner's work outweighs the de
    requirement one fast learner would close every round alone.
 3. K learners are in, but with less than half of the tokens, and `longest_grace_s` has passed. Such
    a round is *thin*. The status counts these.
-4. The deadline has passed. With K learners the round is merged. With fewer it is abandoned, and its
-   cuts wait for the next one. Without a deadline, a learner that hangs could block the fragment
-   forever.
+4. The deadline has passed, and every loop has had the steps that it needs to answer (`is_early`).
+   With the cuts of K learners the round is merged. With fewer it is abandoned, and its cuts wait
+   for the next one. Without a deadline, a learner that hangs could block the fragment forever.
 
-Only cuts for this round count here. Late cuts from earlier rounds are included in the merge, but
-can't close a round. If they could, the learners that are on time for this round would miss it.
+Late cuts from earlier rounds are included in the merge, but can't close a round before its
+deadline. If they could, the learners that are on time for this round would miss it.
 
 **An example**: a, b and c take one step per second, H = 24, K = 1. The cuts of a and b usually take
 2 s to arrive, c's takes 4 s, and each may take up to half a step more. Steps that a merged learner
@@ -41,7 +41,7 @@ a learner claiming an hour per step can't hold up the others.
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
 from atoll.core.arithmetic import median, total
@@ -83,6 +83,18 @@ class Round:
     needed: int = 1
     enough_s: float = NEVER
     quorum_s: float = NEVER
+    called_steps: dict[str, int] = field(default_factory=dict)
+    """The step at which each trusted learner was called."""
+
+    def is_early(self, members: Mapping[str, Member]) -> bool:
+        """Whether a trusted learner that is missing hasn't had its turn yet. It cuts after the
+        steps that it was ahead, and may have to wait as long for a buffer.
+        """
+        return any(
+            members[name].step <= step + 2 * (members[name].said.steps_ahead or 1)
+            for name, step in self.called_steps.items()
+            if name in self.missing
+        )
 
     def awaits(self, name: str) -> bool:
         """Whether this learner was called, and its cut hasn't arrived."""

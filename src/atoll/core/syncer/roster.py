@@ -87,6 +87,17 @@ class Member:
     num_leases: int = 0
     merged_tokens: int = 0
     """The tokens of its merged cuts, added up over all fragments."""
+    through_steps: dict[int, int] = field(default_factory=dict)
+    """Like `through`, in steps."""
+    counts: float = 1.0
+    """The part of its last merged cut that counted, see `shares.py`."""
+    unmerged: float = 0.0
+    """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether its loop has stopped training, and only sends the remaining work."""
+        return self.said.steps_ahead == 0
 
     @property
     def tokens_per_s(self) -> float:
@@ -229,4 +240,5 @@ class Roster:
 
 
 def _busy_after_s(member: Member, settings: ProtocolSettings) -> float:
-    return settings.busy_after_steps * member.pace_s if member.pace_s > 0 else NEVER
+    is_stepping = member.pace_s > 0 and not member.has_stopped
+    return settings.busy_after_steps * member.pace_s if is_stepping else NEVER

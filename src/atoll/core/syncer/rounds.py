@@ -19,8 +19,8 @@ c, so version 5 has the work of a and b. A moment later, c's cut 30 arrives. It 
 learner announces the cut (to avoid a wasted upload), when the cut arrives, and when its round
 closes. New versions can change the answer in between.
 
-**At the end of a run** each fragment gets one last round (`in_last_round`), with a deadline. After
-that it is `final`, and no longer changes.
+**At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
+`final`, and no longer changes.
 """
 
 from __future__ import annotations
@@ -34,13 +34,12 @@ from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
 from atoll.core.ids import Cut, Mark
 from atoll.core.messages import WANTED
-from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.reasons import ENDED, LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import guests, pacing, shares
+from atoll.core.syncer import ending, guests, pacing, progress, shares
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import OUTLIER, enumerated, sentence
 from atoll.core.syncer.contributions import (
-    budget_spent,
     capped_sum,
     usual_step,
     weight_of,
@@ -61,6 +60,8 @@ PACES_REMEMBERED = 3
 MERGES_REMEMBERED = 3
 RECENT_VERSIONS = 3
 """A learner whose last merge is more than this many versions ago isn't expected to send work."""
+SENDERS_LEFT = Reason("early", "the sites that sent it have left")
+EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
 
 
 def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
@@ -71,7 +72,7 @@ def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
 
 def _is_waited_for(fragment: Fragment, member: Member) -> bool:
     """Whether a round waits for this learner: it does if the learner was merged recently, or is too
-    new to have had a chance. A last round waits for everybody, because later work is lost.
+    new to have had a chance.
 
     Only a name that the run hasn't seen before counts as new. A site that was gone must first be
     merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
@@ -79,7 +80,7 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
     """
     calls = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
     is_new = len(calls) <= RECENT_VERSIONS
-    return is_new or fragment.in_last_round or _was_merged_lately(fragment, member)
+    return is_new or _was_merged_lately(fragment, member)
 
 
 class Rounds:
@@ -128,13 +129,7 @@ class Rounds:
     def _call(self, fragment: Fragment) -> None:
         live, state, settings = self.state.roster.live(), self.state, self.settings
         state.usual_step = usual_step(guests.trusted_live(state))
-        if not state.roster.everybody():
-            # No learner is left to answer. Only last rounds are called without any learners.
-            self._finalize(fragment)
-            return
-        fragment.round_number += 1
-        state.called_s = self._now
-        fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
+        self._note_call(fragment)
         fragment.paces = [*fragment.paces, state.pace.steps][-PACES_REMEMBERED:]
         round = new_round(
             settings,
@@ -145,10 +140,7 @@ class Rounds:
             merge_s=state.merge_s,
             paced_steps=state.pace.steps,
         )
-        if state.phase == FINISHING:
-            self._make_last(fragment, round, NEVER)
-        else:
-            round.allow(pacing.allowance_s(state, settings))
+        round.allow(pacing.allowance_s(state, settings))
         for member in live:
             self._expect(round, fragment.number, member)
         fragment.round = round
@@ -157,8 +149,14 @@ class Rounds:
         # (2 * tau). Otherwise learners would do most of their work during rounds, on top of an
         # outdated version.
         period = max(settings.period_steps(fragment.version), min(settings.H, 2 * round.tau))
+        period = max(period, pacing.fewest_steps_for(guests.trusted_live(state), settings))
         state.schedule.called(fragment.number, period)
         self.mark_changed(fragment, [member.name for member in live])  # their news has the call
+
+    def _note_call(self, fragment: Fragment) -> None:
+        fragment.round_number += 1
+        self.state.called_s = self._now
+        fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
 
     def _expect(self, round: Round, index: int, member: Member) -> None:
         """Call this learner, and expect all the tokens that it has trained since the last call."""
@@ -167,6 +165,8 @@ class Rounds:
         tokens = max(1, member.tokens - member.called_tokens[index])
         if member.name in self.state.guests:
             tokens = 0  # the quorum's tokens are those of trusted learners
+        else:
+            round.called_steps[member.name] = member.step
         round.expected[member.name] = tokens
         member.called_tokens[index] = member.tokens
 
@@ -185,17 +185,6 @@ class Rounds:
         are_enough = trusted and max(1, num_able) >= self._needed()
         return trusted if are_enough else self.state.roster.live()
 
-    def _make_last(self, fragment: Fragment, round: Round, deadline_s: float) -> None:
-        """Make this the fragment's last round. Work that misses it is lost."""
-        fragment.in_last_round = True
-        limit_s = max(self.settings.min_round_s, self.run.last_round_s)
-        round.deadline_s = min(deadline_s, self._now + limit_s)
-        round.allow(pacing.last_allowance_s(self.state, self.settings, self.run))
-        for member in guests.trusted_pausing(self.state):
-            if member.name not in round.expected:
-                self._expect(round, fragment.number, member)
-                self.mark_changed(fragment, [member.name])
-
     # ------------------------------------------------------------ who is there
 
     def presence_changed(self, member: Member) -> None:
@@ -205,6 +194,7 @@ class Rounds:
         if is_live and member.step > 0:
             self._call_late(member)
         self.recount(member)
+        progress.recount(self.state, self.settings, self.run, member)
 
     def _call_late(self, member: Member) -> None:
         """Add a learner to the open rounds that began without it, and are short of learners."""
@@ -236,22 +226,18 @@ class Rounds:
             return
 
         def is_waited(member: Member) -> bool:
-            is_too_slow = member.name in state.pace.too_slow and not fragment.in_last_round
-            if is_too_slow or guests.is_left_out(state, member):
+            if member.name in state.pace.too_slow or guests.is_left_out(state, member):
                 return False
             return member.state == LIVE and _is_waited_for(fragment, member)
 
-        if changed is not None and not fragment.in_last_round:
+        if changed is not None:
             # Only update this learner. With 512 learners, checking all of them takes 5 ms instead
             # of 0.6. That delays reports, which makes more learners look busy, and each of those
             # causes another check.
             others = round.missing.keys() - {changed.name}
             round.wait_for({*others, changed.name} if is_waited(changed) else others)
         else:
-            waited = [member for member in state.roster.live() if is_waited(member)]
-            if fragment.in_last_round:  # there is no later one for their work
-                waited += guests.trusted_pausing(state)
-            round.wait_for({member.name for member in waited})
+            round.wait_for({member.name for member in state.roster.live() if is_waited(member)})
         self._update_quorum(round)
 
     def _watch_quorum(self) -> None:
@@ -263,8 +249,8 @@ class Rounds:
         """
         state, needed = self.state, self.settings.quorum
         num_live, since_s = state.schedule.num_counted, state.below_quorum_since_s
-        if all(fragment.final for fragment in state.fragments):
-            state.tell_quorum_at_s = NEVER  # the run is over, so learners may leave
+        if state.phase in (FINISHING, ENDED):
+            state.tell_quorum_at_s = NEVER  # learners may leave
             return
         may_lower = self.settings.on_quorum_loss == "degrade"
         if num_live < needed and not may_lower:
@@ -372,23 +358,24 @@ class Rounds:
         if not had_quorum and round.quorum_s < NEVER:
             waited_s = self._now - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
+        if self._now >= round.deadline_s and round.is_early(self.state.roster.members):
+            round.deadline_s = self._now + self.settings.beat_s
         if self._now < round.over_s():
             return
         reason = round.why(self._now)
-        fragment.round = None
-        if reason.code == ABANDONED:
-            self._abandon(fragment, round, reason)
-        else:
+        if reason.code != ABANDONED:
+            fragment.round = None
             self._close(fragment, round, reason)
+        elif not self._merge_what_is_here(fragment, EXPIRED):
+            self._abandon(fragment, round, reason)
 
     def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
         """End a round without a merge. Its cuts wait for the next round."""
+        fragment.round = None
         fragment.fallback.update(round.arrived)
         self.state.tally.abandoned += 1
         missing = f"; missing: {awaited(round)}" if round.missing else ""
         self.out.note(reason.code, reason.sentence + missing)
-        if fragment.in_last_round:
-            self._finalize(fragment)
 
     def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
         """Order the merge of a round's cuts and the fragment's fallbacks."""
@@ -453,8 +440,9 @@ class Rounds:
             if contribution.counts:
                 tokens = capped_sum(tokens, num_tokens)
             if name not in self.state.guests:
-                cost = budget_spent(num_tokens, cut.steps, self.run, length)
-                spent += round(contribution.counts * cost)
+                size = self.state.size_of(member.plan)
+                cost = cut.steps * size if self.run.unit == "steps" else num_tokens
+                spent = capped_sum(spent, round(contribution.counts * cost))
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
             spent = max(fragment.spent, length // 2)
             self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
@@ -487,9 +475,9 @@ class Rounds:
         """
         for fragment in self.state.fragments:
             if fragment.merge is None and any(fragment.cuts_of(name) for name in names):
-                self._merge_early(fragment)
+                self._merge_what_is_here(fragment, SENDERS_LEFT)
 
-    def _merge_early(self, fragment: Fragment) -> bool:
+    def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
         """Merge the cuts that have arrived, without waiting. Returns False if there are too few."""
         self._drop_outdated(fragment)
         round = fragment.round
@@ -499,7 +487,7 @@ class Rounds:
         if len(cuts) < self._needed() or not guests.has_trusted(self.state, cuts):
             return False
         fragment.round = None
-        self._close(fragment, round, Reason("early", "the sites that sent it have left"))
+        self._close(fragment, round, reason)
         return True
 
     # ------------------------------------------------------------ merged
@@ -527,10 +515,14 @@ class Rounds:
         self._watch_shares(merge, event)
         self._publish(fragment)
         self._drop_outdated(fragment)
+        for contribution in merge.contributions:
+            member = self.state.roster.members.get(contribution.cut.id.learner)
+            if member is not None:
+                progress.recount(self.state, self.settings, self.run, member)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
         members = self.state.roster.members
         fragment.marks = {name: mark for name, mark in fragment.marks.items() if name in members}
-        self._after_merge(fragment)
+        self.call_due()
 
     def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
         """Look for signs of unlike data, and end a run whose model has been held for too long."""
@@ -556,17 +548,9 @@ class Rounds:
             self.out.record("unlike", fields, Reason("unlike", why), wait=False)
         length = state.length(self.run)
         if length != before:
-            text = f"so that all data gets its share, the run now has {length:,} {self.run.unit}"
+            shown = f"{state.in_config_steps(length, self.run):,} {self.run.unit}"
+            text = f"so that all data gets its share, the run now has {shown}"
             self.out.note("length", text)
-
-    def _after_merge(self, fragment: Fragment) -> None:
-        """After a merge, or a failed one: call whatever is due, or continue ending the run."""
-        if fragment.in_last_round:
-            self._finalize(fragment)
-        elif self.state.phase == FINISHING:
-            self._call(fragment)
-        else:
-            self.call_due()
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
         """A merge failed. Try again later, unless these contributions can't be merged."""
@@ -589,7 +573,7 @@ class Rounds:
             self._drop(cut, Reason(event.code, text))
         fragment.merge = None
         self.state.tally.abandoned += 1
-        self._after_merge(fragment)
+        self.call_due()
 
     def _asked_for(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
         fragment = self.state.fragment(event.fragment)
@@ -621,6 +605,8 @@ class Rounds:
             if member is not None and member.incarnation == incarnation:
                 assert cut.end_token > member.through[fragment.number], "work is counted once"
                 member.through[fragment.number] = cut.end_token
+                member.through_steps[fragment.number] = cut.at_step
+                member.counts = contribution.counts
                 member.merged_tokens = capped_sum(member.merged_tokens, cut.tokens)
                 member.step_tokens = cut.tokens / cut.steps
                 member.merged_s = self._now
@@ -658,7 +644,16 @@ class Rounds:
         self.out.notify([cut.id.learner])
 
     def make_room(self) -> None:
-        """Drop the smallest fallback, a guest's if there is one. The next cut includes its work."""
+        """Drop the smallest fallback, a guest's if there is one. The next cut includes its work.
+
+        At the end of a run there is no next cut. Then merge instead, unless a merge is about to
+        free some memory anyway.
+        """
+        if self.state.phase == FINISHING:
+            fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
+            is_merging = any(fragment.merge for fragment in self.state.fragments)
+            if is_merging or self._merge_what_is_here(fullest, ending.LAST_WORK):
+                return
         waiting = [cut for fragment in self.state.fragments for cut in fragment.fallback.values()]
         of_guests = [cut for cut in waiting if cut.id.learner in self.state.guests]
         if waiting:
@@ -676,30 +671,41 @@ class Rounds:
                 del fragment.fallback[name]
                 self._drop(cut, why)
 
-    # ------------------------------------------------------------ last rounds
+    # ------------------------------------------------------------ the last work
 
-    def finish(self) -> None:
-        """The run is ending: start the last round of every fragment."""
+    def stop_rounds(self) -> None:
+        """The run is ending. The cuts of open rounds wait for the rest of the work."""
         for fragment in self.state.fragments:
-            if fragment.version < 0:
-                self._finalize(fragment)
-            elif fragment.round is not None:
-                self._make_last(fragment, fragment.round, fragment.round.deadline_s)
-                self._recount(fragment)
-            elif fragment.merge is None and not fragment.final:
-                self._call(fragment)
+            if fragment.round is not None:
+                fragment.fallback.update(fragment.round.arrived)
+                fragment.round = None
+        self.state.call_at_s = self.state.tell_quorum_at_s = NEVER
 
-    def _finalize(self, fragment: Fragment) -> None:
-        """Close a fragment for good.
+    def collect_last_work(self) -> None:
+        """After every event while the run is ending: call, merge and close fragments."""
+        state = self.state
+        while True:
+            for fragment in state.fragments:
+                is_open = fragment.in_last_round and not fragment.final and fragment.merge is None
+                if is_open and not ending.awaited(state, self.settings, self.run, fragment):
+                    self._merge_or_finalize(fragment)
+            fragments = ending.next_to_call(state)
+            if not fragments:
+                return
+            for fragment in fragments:
+                self._note_call(fragment)
+                fragment.in_last_round = True
+                self.mark_changed(fragment, state.roster.members)
 
-        If no trusted learner is live, the leftover cuts are the run's last steps, so they get a
-        merge of their own. Otherwise the live learners have just had their last round, and a
-        latecomer must not overwrite that result alone.
+    def _merge_or_finalize(self, fragment: Fragment) -> None:
+        """Nobody is awaited any more. A site that is too slow doesn't get a merge of its own, which
+        would only delay the end.
         """
-        if not guests.trusted_live(self.state) and self._merge_early(fragment):
+        is_worth_it = any(name not in self.state.pace.too_slow for name in fragment.fallback)
+        if is_worth_it and self._merge_what_is_here(fragment, ending.LAST_WORK):
             return
         for _, cut in sorted(fragment.fallback.items()):
-            self._drop(cut, Reason("closed", "the fragment has had its last round"))
+            self._drop(cut, Reason("closed", "the fragment has had its last merge"))
         fragment.fallback.clear()
         fragment.final = True
 

@@ -125,7 +125,7 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
 def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A warning if the run is too short for its number of sites."""
     num_sites, length = settings.M, state.length(run)
-    step_size = state.usual_step.tokens if run.unit == "tokens" else 1
+    step_size = state.usual_step.tokens if run.unit == "tokens" else state.size_of(None)
     if num_sites == 1 or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)

@@ -6,9 +6,10 @@ cats. So if the data is unlike (`likeness.py`, or `data` in the run file), there
 
     **No data's counted steps may run more than a round ahead of those of any other data.**
 
-Steps beyond that don't count: the work is scaled by counted steps / steps. Every counted step has
-the same weight, whatever its batch size, and only counted steps use up the budget. An example with
-equal shares, equal losses and H = 24, in which a is already a round ahead:
+Steps beyond that don't count: the work is scaled by counted steps / steps. Every counted row has
+the same weight, and only counted steps use up the budget. Sites that don't say how many rows a step
+reads count alike. An example with equal shares and batches, equal losses and H = 24, in which a is
+already a round ahead:
 
     steps of a, b   counted   the merge takes
     24, 24          24, 24    1/2 of a's work + 1/2 of b's    equal speeds: the plain mean
@@ -41,7 +42,8 @@ out to be unlike, only the sites whose work is arriving have shares, and nothing
 
 **Before a site has shown its data**, nobody knows whether it is alike. Then nothing is held for a
 site that is away. But the others may use only half of the budget, for up to `max_away_s` after the
-last new site has joined, or they could finish a short run while it is loading its model.
+last new site has joined, or they could finish a short run while it is loading its model. Once two
+sites have shown the same kind of data, the others are assumed to have it too.
 """
 
 from __future__ import annotations
@@ -172,7 +174,8 @@ def counted(
     offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
     for work in ours:
         source = data[work.cut.id.learner]
-        offered[source] += work.cut.steps * work.scale * largest / shares[source]
+        steps = work.cut.steps * _relative_size(state, work.cut.id.learner)
+        offered[source] += steps * work.scale * largest / shares[source]
     last = min(before[source] + offered[source] for source in shares)
     longest_lead = settings.period_steps(fragment.version, fragment.paced_steps)
     limit = last + (0 if absent(state, settings, run) else longest_lead)
@@ -187,11 +190,17 @@ def counted(
         if source is None:  # a guest, or a site without a share for now
             return work
         counts = gained[source] / offered[source]
-        scale = work.scale * min(1.0, counts * per_step * boosts[source]) * len(ours)
+        wanted = counts * per_step * boosts[source] * _relative_size(state, work.cut.id.learner)
+        scale = work.scale * min(1.0, wanted) * len(ours)
         return replace(work, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((source, max(0.0, before[source] + gained[source] - last)) for source in shares)
     return tuple(map(scaled, contributions)), leads
+
+
+def _relative_size(state: SyncerState, name: str) -> float:
+    """A site's step as a share of the largest. All steps in this file are of that size."""
+    return state.size_of(state.sites[name]) / state.size_of(None)
 
 
 def _boosts(state: SyncerState, run: RunSettings, shares: dict[str, float]) -> dict[str, float]:
@@ -230,7 +239,8 @@ def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
     for member in state.roster.live():
         if member.name in sites and member.pace_s:
             data = data_of(member.name, sites[member.name], run)
-            speeds[data] = speeds.get(data, 0.0) + 1 / member.pace_s
+            speed = _relative_size(state, member.name) / member.pace_s
+            speeds[data] = speeds.get(data, 0.0) + speed
     return speeds
 
 
@@ -242,19 +252,29 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
         return False
     steps = _by_data(state, run, lambda site: site.steps).values()
     batches = [member.tokens / member.step for member in state.roster.everybody() if member.step]
-    length = state.length(run) / (max([1.0, *batches]) if run.unit == "tokens" else 1)
+    step_size = max([1.0, *batches]) if run.unit == "tokens" else state.size_of(None)
+    length = state.length(run) / step_size
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
     is_too_early = is_open(state, run) and len(steps) > 1 and min(steps) < enough
     num_joined = len(state.processes)
+    if is_open(state, run) and _look_alike(state, enough):
+        return False
     if num_joined < settings.M:
         return True
     return num_joined == settings.M and is_too_early  # sites beyond M aren't waited for
 
 
+def _look_alike(state: SyncerState, enough_steps: float) -> bool:
+    """Whether two sites have shown their data, and nothing suggests that any is different."""
+    sites = expected(state).values()
+    shown = [site for site in sites if site.data or site.steps >= enough_steps]
+    return len(shown) > 1 and len({site.data for site in sites}) == 1
+
+
 def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
     """How much longer than its budget the run has to be, for all data to get its share."""
     shares = _shares_among(expected(state), state, settings, run)
-    steps = _by_data(state, run, lambda site: site.counted)
+    steps = _by_data(state, run, lambda site: site.counted * state.size_of(site))
     whole = math.fsum(steps.values())
     if state.phase != TRAINING or state.proposed or not whole:
         return state.extra
@@ -357,7 +377,7 @@ def left_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
         return None
-    return max(0, state.length(run) - state.spent) * max(times_s.values())
+    return max(0, state.length(run) - state.progress) / state.size_of(None) * max(times_s.values())
 
 
 def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:

@@ -37,7 +37,7 @@ from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
 from atoll.core.plans import SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
-from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
+from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
     UsualStep,
     are_steps_credible,
@@ -120,7 +120,7 @@ class Fragment:
     retry_pause_s: float = 0.0
 
     in_last_round: bool = False
-    """The last round of the run has begun. After it the fragment is `final`."""
+    """Whether it has been called for the last work (`ending.py`). After that it is `final`."""
     final: bool = False
 
     def called_s(self, number: int) -> float:
@@ -130,6 +130,11 @@ class Fragment:
         if number <= 0:
             return NEVER
         return next((at_s for called, at_s in self.calls if called >= number), NEVER)
+
+    @property
+    def last_call_s(self) -> float:
+        """When it was last called."""
+        return self.calls[-1][1]
 
     @property
     def paced_steps(self) -> int:
@@ -146,7 +151,7 @@ class Fragment:
         self.round = self.merge = None
         self.retry_at_s, self.retry_pause_s = NEVER, 0.0
         self.fallback = {}
-        self.in_last_round = False
+        self.in_last_round = self.final
 
     def has(self, cut: CutId) -> bool:
         """Whether this cut is waiting here or is being merged."""
@@ -217,10 +222,11 @@ class Missing:
 
 @dataclass(slots=True)
 class TrustedSite:
-    """A trusted site, over all its lives. `data` and `rows` are from its latest `SitePlan`."""
+    """A trusted site, over all its lives. The first fields are from its latest `SitePlan`."""
 
     data: str = ""
     rows: int = 0
+    step_size: int = 0
     steps: float = 0.0
     """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
     counted: float = 0.0
@@ -249,6 +255,8 @@ class SyncerState:
     proposed: str = ""
     """The next phase, until its record is on disk."""
     stop_why: str = ""
+    finishing_s: float = 0.0
+    """When the sites were told to stop."""
     initialiser: str = ""
     """The learner that was asked to send version 0. The next fields are its life and deadline."""
     initialiser_life: int = 0
@@ -287,7 +295,13 @@ class SyncerState:
     """Tokens trained, as reported by learners. `merged` counts those in the shared model."""
     merged: int = 0
     spent: int = 0
-    """How much of the budget is used up."""
+    """How much of the budget is merged."""
+    unmerged: float = 0.0
+    progress: float = 0.0
+    """How much of the budget is trained. For this and the fields around it, see `progress.py`."""
+    step_size: int = 0
+    """The rows in the largest step of a trusted site. 0 if all steps count alike, because the first
+    trusted site didn't say."""
     usual_step: UsualStep = field(default_factory=UsualStep)
     """See `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0
@@ -314,6 +328,7 @@ class SyncerState:
     plans: dict[str, SitePlan] = field(default_factory=dict)
     """Each trusted site's latest plan, and the length that follows from them (`plans.py`)."""
     planned_steps: int = 0
+    """In the budget's unit, which may be rows."""
 
     sites: dict[str, TrustedSite] = field(default_factory=dict)
     """The trusted sites. This and the following fields are for `shares.py`."""
@@ -339,13 +354,27 @@ class SyncerState:
 
     def length(self, run: RunSettings) -> int:
         """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
-        return (run.budget or self.planned_steps) - self.skipped(run) + self.extra
+        return self._budget(run) - self.skipped(run) + self.extra
 
     def skipped(self, run: RunSettings) -> int:
         """The part of the budget that an earlier run has done. It is no part of `length` or
         `spent`. Learners and people get it added to both, so that schedules go on where they were.
         """
-        return int(run.share_skipped * (run.budget or self.planned_steps))
+        return int(run.share_skipped * self._budget(run))
+
+    def _budget(self, run: RunSettings) -> int:
+        given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.size_of(None))
+        return given or self.planned_steps
+
+    def size_of(self, site: SitePlan | TrustedSite | None) -> int:
+        """How much a site's step counts in a budget of steps. By default, like the largest."""
+        if not self.step_size:
+            return 1
+        return (site and site.step_size) or self.step_size
+
+    def in_config_steps(self, amount: int, run: RunSettings) -> int:
+        """A part of the budget as people see it: in tokens, or in steps of the largest batch."""
+        return amount if run.unit == "tokens" else round(amount / self.size_of(None))
 
     @property
     def paced_steps(self) -> int:
@@ -432,6 +461,7 @@ class SyncerState:
             remember(self.lease_quotas, member.name, quota)
         self.leases.give_back(member.incarnation, self.guests)
         self.schedule.remove(member.name)
+        self.unmerged -= member.unmerged
         del self.roster.members[member.name]
 
     def rolled_back(self) -> None:
@@ -522,12 +552,16 @@ class SyncerState:
         self.schedule.add(name, 0, settings)
 
     def _note_trusted_site(self, member: Member, is_new: bool) -> None:
-        if not self.sites:
+        is_first = not self.sites
+        if is_first:
             self.first_training = member.training
         site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
         plan = member.plan or SitePlan()
-        site.data, site.rows = plan.data, plan.rows
+        site.data, site.rows, site.step_size = plan.data, plan.rows, plan.step_size
         remember(self.sites, member.name, site)
+        # The unit never changes: the log has amounts in it. A late site doesn't reopen the run.
+        if is_first or (self.step_size and self.phase != ENDED):
+            self.step_size = max(other.step_size for other in self.sites.values()) or self.step_size
         if is_new:  # with its data in the model, others' losses may rise
             for other in self.sites.values():
                 other.losses = LossWatch()
@@ -536,7 +570,7 @@ class SyncerState:
         """Take the run's length and its data from a site's config, as far as the record says so."""
         if "sets_length" in fields:
             remember(self.plans, name, plan)
-            self.planned_steps = length_of(self.plans.values())
+            self.planned_steps = length_of(self.plans.values(), self.size_of)
         if "lease_items" in fields and not self.leases.offers_data:
             size = int(fields["lease_items"])
             self.leases = LeaseBook(plan.rows, size, data=plan.data)
@@ -570,6 +604,8 @@ class SyncerState:
             self.initial_digest = digest if fields["phase"] == TRAINING else ""
         self.phase, self.why = fields["phase"], fields["why"]
         self.budget = int(fields["budget"])
+        if self.phase == FINISHING:
+            self.finishing_s = self.now_s
         if self.proposed == self.phase:
             self.proposed = ""
         if goes_on:  # the run has become longer

@@ -6,10 +6,10 @@ import math
 from typing import TypedDict
 
 from atoll.core.events import NEVER
-from atoll.core.plans import ALL_FINISHED
+from atoll.core.plans import ALL_FINISHED, ALL_TRAINED
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import pacing, scaling, shares
+from atoll.core.syncer import ending, pacing, progress, scaling, shares
 from atoll.core.syncer.causes import enumerated, too_few_rounds
 from atoll.core.syncer.guests import has_trusted, limited, trusted_live
 from atoll.core.syncer.quorum import Round
@@ -40,6 +40,8 @@ class CoreStatus(TypedDict, total=False):
     budget: int
     merged_steps: int
     budget_steps: int
+    share_trained: float
+    """From 0 to 1, with work that isn't merged yet."""
     share_done: float
     """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
     period: int
@@ -103,8 +105,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged": state.merged,
         "budget": _final_tokens(state, run),
         # Both are 0 if the budget is in tokens.
-        "merged_steps": 0 if run.budget_tokens else spent,
-        "budget_steps": 0 if run.budget_tokens else length,
+        "merged_steps": 0 if run.budget_tokens else state.in_config_steps(spent, run),
+        "budget_steps": 0 if run.budget_tokens else state.in_config_steps(length, run),
+        "share_trained": progress.share_done(state, run),
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
@@ -155,7 +158,7 @@ def _away(state: SyncerState) -> str:
 def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
     half = state.length(run) // 2
-    if 0 < half <= state.spent and shares.keeps_half(state, settings, run):
+    if 0 < half <= state.progress and shares.keeps_half(state, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return shares.HALF_KEPT.format(math.ceil(left_s))
     if len(state.processes) < settings.M:
@@ -166,7 +169,7 @@ def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
 def _share_done(state: SyncerState, run: RunSettings) -> float:
     if not state.spent:
         return run.done_before
-    if state.why == ALL_FINISHED:
+    if state.why.startswith((ALL_FINISHED, ALL_TRAINED)):
         return 1.0
     skipped = state.skipped(run)
     return min(1.0, (skipped + state.spent) / (skipped + state.length(run)))
@@ -207,8 +210,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
-        final = len([fragment for fragment in state.fragments if fragment.final])
-        return f"{state.why}; merging the last work, {final} of {len(state.fragments)} parts done"
+        return f"{state.why}; {_last_work(state, settings, run)}"
     if state.roster.count(LIVE) and not trusted_live(state):
         return (
             "only guests are live, and their work is only merged with that of a trusted site: "
@@ -240,6 +242,17 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     return ""
 
 
+def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """How far the end of the run has come."""
+    num_final = len([fragment for fragment in state.fragments if fragment.final])
+    text = f"merging the last work, {num_final} of {len(state.fragments)} parts done"
+    for fragment in state.fragments:
+        if fragment.in_last_round and not fragment.final:
+            name = ending.awaited(state, settings, run, fragment)
+            return f"{text}, waiting for {name}" if name else text
+    return text
+
+
 def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
     if state.held_since_s == NEVER:
@@ -262,7 +275,7 @@ def _why_delayed(state: SyncerState, settings: ProtocolSettings) -> str:
     newest_s = max(fragment.published_s for fragment in state.fragments)
     for fragment in state.fragments:
         round = fragment.round
-        if round is None or round.called_s < newest_s:
+        if round is None or round.called_s < newest_s or round.is_early(state.roster.members):
             continue
         since_s = min(at_s for _, at_s in fragment.calls if at_s >= newest_s)
         if state.now_s > since_s + max(settings.silence_s, 2 * round.longest_grace_s):

@@ -149,7 +149,7 @@ class Here(Engine):
         # A later `atoll up` may have replaced a part. Then our process has ended.
         ours = [name for name, process in self._tied.items() if process.returncode is None]
         if set(ours) - {SYNCER}:
-            print(f"stopping the sites here, which may take {STOP_S} s", file=sys.stderr)
+            print("stopping the sites here, once they have sent their work", file=sys.stderr)
         for name in ours:
             if name != SYNCER:
                 self._forget(name)  # so that they all leave at once

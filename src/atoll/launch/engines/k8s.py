@@ -276,7 +276,8 @@ class Kubernetes(Engine):
         live = [f"pod/{pod['metadata']['name']}" for pod in pods if not _is_deleted(pod)]
         self._call("delete", "jobs", self._selector(name))
         if live:
-            call([*self._kubectl, "wait", "--for=delete", f"--timeout={STOP_S + 15}s", *live])
+            wait = ["wait", "--for=delete", f"--timeout={STOP_S + 15}s"]
+            call([*self._kubectl, *wait, *live], limit_s=None)
 
     def remove(self, name: str) -> list[Leftover]:
         self._call("delete", "pods", self._selector(name), "--force", "--grace-period=0")

@@ -15,11 +15,13 @@ from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.shell import Shell
-from atoll.node.part import STOP_S, Part, PartState, script_of
+from atoll.node.part import Part, PartState, script_of
 from atoll.node.state import STATE
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import HERE
 
+NOTICE_S = 90
+"""How long before its time limit a job is told to leave."""
 JOB = """\
 #!/bin/bash
 {options}
@@ -66,7 +68,7 @@ class Slurm(Engine):
             "ntasks-per-node": 1,
             "gres": f"gpu:{table.gpus}" if table.num_gpus else "",
             "requeue": True,
-            "signal": f"B:USR1@{2 * STOP_S}",
+            "signal": f"B:USR1@{NOTICE_S}",
             "output": "log",
             "open-mode": "append",
             **{key.replace("_", "-"): value for key, value in table.options.items()},
@@ -133,7 +135,7 @@ class Slurm(Engine):
         job = f"--name {shlex.quote(self._job_name(name))}"
         code = f"""scancel --user "$(id -un)" {job} || exit
             while left=$({QUEUE} {job}) || exit; [ -n "$left" ]; do
-                [ $SECONDS -lt {2 * STOP_S} ] || {{ echo "its job hasn't ended yet"; exit 1; }}
+                [ $SECONDS -lt {NOTICE_S} ] || {{ echo "its job hasn't ended yet"; exit 1; }}
                 sleep 1
             done"""
         self._shell.run(code)

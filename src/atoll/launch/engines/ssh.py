@@ -102,7 +102,7 @@ class Ssh(Engine):
             kill -KILL $({ALL}) 2>/dev/null; true"""
         for code in (tell, wait, REMOVE_AT_BOOT):
             for node in self._nodes:
-                node.run(code, name)
+                node.run(code, name, is_slow=code is wait)
 
     def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:

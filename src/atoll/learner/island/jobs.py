@@ -6,6 +6,8 @@ Each process has two threads for that. A job passes through them, and the traini
     boundary   `carry_out`, in all processes between the same two steps
     after      encode a cut, or update the shard; report to the first process; free the buffer
 
+Version 0 is read from the shard, which training doesn't touch, so those jobs skip the boundary.
+
 A job is always carried out once it is ordered, so all processes have the same versions. The driver
 ignores the result of one that it has `withdrawn`.
 """
@@ -50,7 +52,7 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN
 from atoll.threads import new_thread
 
-NAP_S = 0.5
+NAP_S, SHORT_NAP_S = 0.5, 0.01
 
 log = logging.getLogger("atoll.learner")
 
@@ -151,7 +153,8 @@ class _CutTask:
 
     header: CutHeader
     job: CutJob | None
-    buffer: FragmentBuffer
+    buffer: FragmentBuffer | None
+    """None if it is of the shard."""
     events: Sequence[Event] = ()
     """The buffer is in use until these have completed."""
 
@@ -192,6 +195,7 @@ class Jobs:
         if ranks.is_first:
             self._theirs = {rank: model.division.portions(rank) for rank in range(1, ranks.size)}
         self._open: set[Job] = set()
+        self._before_boundary: set[_CutTask | _InstallTask] = set()
         self._ordered = queue.SimpleQueue[Job | NewLease | None]()
         self._done = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
@@ -336,6 +340,13 @@ class Jobs:
         return file
 
     def _prepare_cut(self, header: CutHeader, job: CutJob | None) -> None:
+        if header.of_shard:
+            # All processes have to finish their tasks in the same order.
+            while self._before_boundary and not self._stopped:
+                time.sleep(SHORT_NAP_S)
+            self._open.discard(job)
+            self._done.put(_CutTask(header, job, None))
+            return
         buffer = self._await_buffer(for_install=False)
         if buffer is not None:
             self._make_ready(_CutTask(header, job, buffer))
@@ -371,6 +382,8 @@ class Jobs:
 
     def _make_ready(self, task: _CutTask | _InstallTask | NewLease) -> None:
         if not self._stopped:
+            if not isinstance(task, NewLease):
+                self._before_boundary.add(task)
             self.ready.append(task)
             self._wake()
 
@@ -392,7 +405,7 @@ class Jobs:
         return done
 
     def _move(self, cuts: Sequence[_CutTask], installs: Sequence[_InstallTask]) -> None:
-        copies = [CopyOut(task.header.fragment, task.buffer) for task in cuts]
+        copies = [CopyOut(task.header.fragment, task.buffer) for task in cuts if task.buffer]
         writes = [
             WriteIn(task.header.fragment, task.buffer, adds=task.header.rule == "keep")
             for task in installs
@@ -407,6 +420,7 @@ class Jobs:
         for cut in cuts:
             cut.events = events
             self._done.put(cut)
+        self._before_boundary.difference_update(installs, cuts)
 
     def settle(self) -> None:
         """Wait until the shard has caught up with the last boundary."""
@@ -452,11 +466,12 @@ class Jobs:
         wait_for(task.events)
         try:
             with self._timed("encode"):
-                copied = self.model.staging(task.buffer, header.fragment)
-                encoded = self.shard.encode(header.fragment, copied, header.codec, header.of_shard)
+                copied = self.model.staging(task.buffer, header.fragment) if task.buffer else None
+                encoded = self.shard.encode(header.fragment, copied, header.codec)
         except NotFiniteError as error:
             not_finite = str(error)
-        self.model.give_back(task.buffer)
+        if task.buffer:
+            self.model.give_back(task.buffer)
         with self._timed("collect"):
             if task.job is not None:
                 self._collect(task.job, encoded, not_finite)

@@ -31,10 +31,14 @@ class OneProcess:
 
     can_leave_alone = True
     """A single process can send its remaining work after Ctrl-C, since it depends on no others."""
+    steps_ahead = 1
+    """How many steps the loop finishes after the driver has heard that it has to stop."""
 
     def __init__(self, jobs: Jobs, driver: LearnerDriver) -> None:
         self.jobs, self.driver, self.channel = jobs, driver, driver.channel
         self._name = driver.options.name
+        self.must_stop = False
+        """Whether the run has told the loop to stop, as of the last boundary."""
 
     def all_tokens(self, own: int) -> int:
         """The whole learner's token count. With one process, that is just `own`."""
@@ -46,6 +50,8 @@ class OneProcess:
 
     def cross(self, report: StepReport) -> None:
         """Cross a boundary: do the driver's jobs, and report the step."""
+        # Before the report: the syncer's answer to it counts on one more step.
+        self.must_stop = self.channel.progress.must_stop
         num_ready = len(self.jobs.ready)
         done = self.jobs.carry_out(num_ready) if num_ready else NOTHING_DONE
         self.channel.inbox.put(Crossed(report, done))
@@ -56,6 +62,12 @@ class OneProcess:
         while not is_there() and self.channel.over is None and time.monotonic() < until_s:
             self.channel.wake.wait(NAP_S)
             self.channel.wake.clear()
+
+    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+        """Do the jobs without training, until `is_over()`."""
+        self.cross(report)
+        while not is_over():
+            self._wait_and_cross(report, NAP_S)
 
     def wait_until_joined(self, limit_s: float) -> str:
         """Install versions until every fragment is present. Returns the reason on failure.

@@ -60,7 +60,7 @@ class Row(NamedTuple):
     """How many steps its optimizer has taken."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """Time left before exit. Infinite until the process is told to leave or ends its loop."""
+    """See `StepReport`."""
     is_closing: bool = False
     stop: bool = False
     """Ends `Together.cross_until` in all processes."""
@@ -76,6 +76,10 @@ class Row(NamedTuple):
     has_begun: bool = False
     rate_factor: float = 1.0
     lease_items: int = 0
+    done: float = 0.0
+    done_step: int = 0
+    step_share: float = 0.0
+    must_stop: bool = False
     end: int = 0
     """How the learner ended; 0 while it is running."""
     code: str = ""
@@ -88,7 +92,7 @@ class Row(NamedTuple):
         _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq??q?dqq32s{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq??q?dqdqd?q32s{TEXT_BYTES}s")
 
 
 class Alone:

@@ -102,11 +102,9 @@ class ModelShard:
         lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
         return zip(*lists, strict=True)
 
-    def encode(
-        self, fragment: int, copied: Staging, codec: Codec | None, of_shard: bool = False
-    ) -> list[Encoded]:
+    def encode(self, fragment: int, copied: Staging | None, codec: Codec | None) -> list[Encoded]:
         """Turn a copy of the model's values into a cut. Without a codec, encode the values
-        themselves without loss, or with `of_shard` the installed version's. Raises NotFiniteError.
+        themselves without loss, or without a copy the installed version's. Raises NotFiniteError.
         """
         found = []
         for portion, values, windows in self._portions_of(fragment):
@@ -116,7 +114,7 @@ class ModelShard:
             shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
             for window in windows:
                 published, start = values[window.at], window.at.start
-                model = _gathered(window, copied, published)
+                model = published if copied is None else _gathered(window, copied, published)
                 if codec is not None and not portion.tile.is_buffer:
                     self._kernels.cut_(model, published, file, start)
                     if len(shared):  # that is rare, so the kernel doesn't keep the change
@@ -124,12 +122,14 @@ class ModelShard:
                 else:
                     if codec is not None:  # a bf16 model only has a rounded copy of a buffer
                         model = torch.where(model == published.to(model.dtype), published, model)
-                    own = _only_own(window, published if of_shard else model)
+                    own = _only_own(window, model)
                     encode_range(file.codec, own, file.arrays, start)
                     _keep_shared(portion, start, own, shared)
             if not file.is_finite():
                 names = (
-                    placed.slice.name for placed in portion.placed if _is_bad(copied[placed.slice])
+                    placed.slice.name
+                    for placed in portion.placed
+                    if copied and _is_bad(copied[placed.slice])
                 )
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
             found.append(Encoded(file, shared))

@@ -39,6 +39,7 @@ class Together:
     """
 
     can_leave_alone = False
+    steps_ahead = 2
 
     def __init__(self, ranks: Ranks, jobs: Jobs, channel: Channel, driver: LearnerDriver | None):
         self.ranks, self.jobs, self.driver = ranks, jobs, driver
@@ -49,7 +50,7 @@ class Together:
         self.tokens = 0
         """Tokens that all processes have trained on, as of the previous boundary."""
         self.leaves_within_s = math.inf
-        """Time left before exit. Infinite until a process is told to leave or ends its loop."""
+        """See `StepReport`. Also finite once a process has ended its loop."""
         self.now_s = 0.0
         """The first process's clock, so that all processes agree on deadlines."""
         self._lifeline = Lifeline(ranks)
@@ -73,6 +74,11 @@ class Together:
         """See `OneProcess`. The rows include this process's tokens too."""
         return self.tokens
 
+    @property
+    def must_stop(self) -> bool:
+        """See `OneProcess`."""
+        return self.channel.progress.must_stop
+
     def must_leave(self, was_told: bool) -> bool:
         """Decided by the rows, not by `was_told`, so that all loops end after the same step."""
         return self.leaves_within_s < math.inf
@@ -92,6 +98,7 @@ class Together:
                 done = self.jobs.carry_out(num_done - self._num_done)
                 self.channel.leases.extend(done.leases)
                 self._num_done = num_done
+        row = self._row(report, is_closing, stop)  # before the syncer can answer this report
         if self.driver is not None:
             tell, leases = self.driver.tell, self.driver.channel.leases
             while leases:
@@ -100,7 +107,7 @@ class Together:
                 tell(item)
             tell(Crossed(report._replace(tokens=self.tokens), done))
         self._delayed = [self.channel.inbox.get() for _ in range(self.channel.inbox.qsize())]
-        self.ranks.start_gather(self._row(report, is_closing, stop))
+        self.ranks.start_gather(row)
 
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
@@ -122,6 +129,10 @@ class Together:
         while not is_there() and self.now_s < until_s and self.channel.over is None:
             time.sleep(PAUSE_S)
             self.cross(report)
+
+    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+        """See `OneProcess`."""
+        self.wait(report, is_over, math.inf)
 
     def wait_until_joined(self, limit_s: float) -> str:
         """See `OneProcess`. From here on, the processes watch each other."""

@@ -1,0 +1,156 @@
+"""How far a run has come: what has been trained, less what was lost.
+
+Merges lag a round or two behind the training. With slow steps that is a large part of a run, so the
+end and the learning rate can't wait for them. Progress therefore has three parts. An example with
+two sites, and a length of 100 steps:
+
+    merged                                        60    `SyncerState.spent`
+    trained, and expected to be merged       19 + 18    `Member.unmerged`
+    the step that each site is taking now      1 + 1    `Standing.steps_ahead`
+
+The next report makes it 100, and the sites are told to stop. Each finishes its step, so exactly 100
+steps are trained. `ending.py` then merges the rest.
+
+Unmerged work only counts while it is likely to reach the model (`_is_expected`). If a site dies,
+progress falls, and the others make up for it. Each site keeps its learning rate from going back.
+
+**The unit** is that of the budget: tokens, or else steps. If the trainers say how many rows a step
+reads, steps count by their rows. With batches of 8 and 2, four steps of the second site count like
+one of the first. People are shown steps of the largest batch (`SyncerState.in_config_steps`).
+"""
+
+from __future__ import annotations
+
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import pacing, shares
+from atoll.core.syncer.causes import UNSENT
+from atoll.core.syncer.contributions import are_steps_credible, credible_tokens
+from atoll.core.syncer.roster import AWAY, LEFT, Member
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
+
+MISSED_CALLS = 4
+"""If a fragment was called so often since a site's last merge, its work isn't getting through."""
+ROUNDING = 1e-6
+
+
+def recount(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> None:
+    """Update a learner's unmerged work. Keeping the sum up to date is cheaper than adding it up."""
+    unmerged = 0.0
+    if _is_expected(state, settings, run, member):
+        amounts = [_unmerged_in(fragment, state, run, member) for fragment in state.fragments]
+        unmerged = member.counts * run.mean_over_fragments(amounts)
+    state.unmerged += unmerged - member.unmerged
+    member.unmerged = unmerged
+
+
+def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> None:
+    """Work out the run's progress again."""
+    merged = run.mean_over_fragments([fragment.spent for fragment in state.fragments])
+    progress = merged + (state.unmerged if _has_quorum(state, settings) else 0.0)
+    half = state.length(run) // 2
+    if progress > half and shares.keeps_half(state, settings, run):
+        progress = max(merged, half)
+    state.progress = progress
+
+
+def is_trained(state: SyncerState, run: RunSettings) -> bool:
+    """Whether the sites have trained enough. A run may have no length until a trainer joins."""
+    return 0 < state.length(run) <= state.progress + ROUNDING
+
+
+def must_stop(state: SyncerState, run: RunSettings) -> bool:
+    """Whether the loops have to stop. In a short run, that may be before version 0 is saved."""
+    if state.phase in (INITIAL, TRAINING):
+        return is_trained(state, run)
+    return state.phase == FINISHING
+
+
+def share_done(state: SyncerState, run: RunSettings) -> float:
+    """The progress from 0 to 1, with that of an earlier run which this one continues."""
+    skipped = state.skipped(run)
+    return min(1.0, max(0.0, skipped + state.progress) / max(1, skipped + state.length(run)))
+
+
+def step_worth(state: SyncerState, run: RunSettings, member: Member) -> float:
+    """How much of the budget a step of this learner uses."""
+    if run.unit == "steps":
+        return state.size_of(member.plan)
+    claimed = member.tokens / max(1, member.step)
+    return member.step_tokens or min(claimed, state.usual_step.tokens or claimed)
+
+
+def settled_step(member: Member, fragment: Fragment) -> int:
+    """The step up to which a learner's work in this fragment has been merged or dropped."""
+    origins = member.said.origins
+    merged = member.through_steps.get(fragment.number, 0)
+    return max(merged, origins[fragment.number]) if origins else merged
+
+
+def sent_step(member: Member, fragment: Fragment) -> int:
+    """The same with the work that has arrived, and waits to be merged."""
+    cuts = fragment.cuts_of(member.name)
+    steps = [cut.at_step for cut in cuts if cut.id.incarnation == member.incarnation]
+    return max([settled_step(member, fragment), *steps])
+
+
+def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
+    """How long after its last step a loop counts as hung."""
+    if member.said.busy:  # nobody knows how long an evaluation takes
+        return run.max_held_s
+    # Until the second step, only the first one's time is known. It includes loading and compiling.
+    step_s = member.pace_s or member.stepped_s - member.began_s
+    return run.max_away_s + settings.busy_after_steps * min(step_s, run.max_held_s)
+
+
+def is_getting_through(state: SyncerState, member: Member) -> bool:
+    """Whether a learner's link is good enough for its work."""
+    return member.name not in state.pace.too_slow and UNSENT not in member.said.troubles
+
+
+def _is_expected(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> bool:
+    """Whether a learner's unmerged work is likely to reach the model."""
+    if member.said.steps_ahead is None:  # Atoll 0.4 doesn't say what it has dropped
+        return False
+    if member.name in state.guests or member.outliers:
+        return False
+    if member.state == LEFT:
+        return True  # as far as it has sent it
+    if member.state == AWAY or not is_getting_through(state, member):
+        return False
+    if not member.step_tokens and pacing.is_being_measured(member, state, settings):
+        return False  # its first upload may take longer than the whole run
+    if not are_steps_credible(member.step, state.now_s - member.began_s, state.usual_step.took_s):
+        return False
+    return member.has_stopped or state.now_s < member.stepped_s + patience_s(settings, run, member)
+
+
+def _unmerged_in(fragment: Fragment, state: SyncerState, run: RunSettings, member: Member) -> float:
+    """A learner's unmerged work in one fragment, with the steps that it can't take back."""
+    calls = fragment.calls[-MISSED_CALLS:]
+    if not member.step or (len(calls) == MISSED_CALLS and calls[0][1] > member.merged_s):
+        return 0.0
+    last_step, num_ahead = member.step, member.said.steps_ahead or 0
+    if member.state == LEFT:
+        last_step, num_ahead = sent_step(member, fragment), 0
+    num_steps = max(0, last_step - settled_step(member, fragment))
+    worth = step_worth(state, run, member)
+    if run.unit == "steps" or not num_steps:
+        return (num_steps + num_ahead) * worth
+    # Steps differ in their tokens, so count the real ones. Some of the steps may have been dropped.
+    all_steps = max(num_steps, member.step - member.through_steps.get(fragment.number, 0))
+    claimed = member.tokens - member.through[fragment.number]
+    tokens = credible_tokens(claimed, all_steps, state.usual_step.tokens)
+    if not member.step_tokens:  # none of its claims has been checked by a merge
+        tokens = min(tokens, round(worth * all_steps))
+    return tokens * num_steps / all_steps + num_ahead * worth
+
+
+def _has_quorum(state: SyncerState, settings: ProtocolSettings) -> bool:
+    """Whether there are enough learners for any work to be merged."""
+    if settings.on_quorum_loss == "degrade" or state.schedule.num_counted >= settings.quorum:
+        return True
+    return len(state.roster.members) - state.roster.count(AWAY) >= settings.quorum
