@@ -229,7 +229,8 @@ def _slowed(island: Island, slower: float, num_processes: int) -> Island:
         down_bytes_s=link.down_bytes_s / slower,
         bulk_s=slower * link.bulk_s,
     )
-    return replace(island, step_s=slower * island.step_s, link=link, num_processes=num_processes)
+    times = {"step_s": slower * island.step_s, "joins_at_s": slower * island.joins_at_s}
+    return replace(island, link=link, num_processes=num_processes, **times)
 
 
 def _with_new_speeds(link: Link, dice: random.Random, slower: float = 1.0) -> Link:

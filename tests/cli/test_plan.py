@@ -17,6 +17,7 @@ def plan(*options: object) -> int:
     return command("plan", *options)
 
 
+@pytest.mark.slow
 def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert plan(EXAMPLE) == 0
     assert "24 steps" in capsys.readouterr().out
@@ -27,6 +28,7 @@ def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert "a round 204 steps" in said and "'s link (100 Mbit/s)" in said
 
 
+@pytest.mark.slow
 def test_plan_warns_of_too_few_rounds_for_a_new_model(capsys):
     thin = ("--params", "1B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 10, "--step-tokens", 1)
     for tokens, is_warned in ((1000, True), (10_000, False)):
@@ -34,6 +36,7 @@ def test_plan_warns_of_too_few_rounds_for_a_new_model(capsys):
         assert ("fewer than 10 rounds" in capsys.readouterr().out) == is_warned
 
 
+@pytest.mark.slow
 def test_options_describe_equal_sites(capsys):
     assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)
@@ -42,6 +45,7 @@ def test_options_describe_equal_sites(capsys):
     assert document["cost"]["egress"] > 0 and document["cost"]["requests"] > 0
 
 
+@pytest.mark.slow
 def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
     assert plan("--params", "400B", "--step-s", 10, "--sites", 4, "--json") == 1
     assert "GB for the uploads" in json.loads(capsys.readouterr().out)["trouble"]
@@ -62,3 +66,10 @@ def test_a_plan_that_cannot_work_says_so_and_exits_with_one(capsys):
 def test_a_mistake_names_the_fix(options, fix, capsys):
     assert plan(*options) == 2
     assert fix in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_plan_names_the_syncers_link_if_that_is_the_limit(capsys):
+    job = ("--params", "8B", "--pretrained", "--step-s", 5, "--steps", 800)
+    assert command("plan", *job, "--syncer-mbit-s", 1000) == 0
+    assert "because of the syncer's link" in " ".join(capsys.readouterr().out.split())

@@ -37,6 +37,7 @@ def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
     return replace(Setup(12_000_000_000, sites), **changes)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     predicted = predict(regions(2000.0))
     ring_s = 2 * 3 / 4 * 2 * 12e9 * 8 / 2e9 + 6 * 0.04
@@ -46,6 +47,7 @@ def test_four_regions_with_2_gbit_are_over_twenty_times_faster() -> None:
     assert not predicted.trouble
 
 
+@pytest.mark.slow
 def test_first_rounds_are_as_short_as_the_links_allow() -> None:
     assert predict(regions(1000.0)).first_H == 21
     assert predict(regions(2000.0, params=10**8)).first_H == 6
@@ -60,6 +62,7 @@ def test_extrapolated_time_is_that_of_the_whole_job(mbit_s: float) -> None:
     assert predict(setup).played_s == pytest.approx(whole.took_s, rel=0.02)
 
 
+@pytest.mark.slow
 def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
     near, far = Site("near", 2.0), Site("far", 2.0, up_mbit_s=20.0)
     predicted = predict(Setup(10**9, (near, far)))
@@ -86,6 +89,7 @@ def test_plan_assumes_the_rule_that_auto_takes(params: int, pretrained: bool, ru
     assert Prediction(setup, 24, 24, 24, "int4", "int4").rule == rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "syncer", [SyncerPlace(cores=1), SyncerPlace(disk_mb_s=100), SyncerPlace(down_mbit_s=1000)]
 )
@@ -93,10 +97,12 @@ def test_small_syncer_lengthens_rounds(syncer: SyncerPlace) -> None:
     assert predict(regions(5000.0)).H == 24 < predict(regions(5000.0, syncer=syncer)).H
 
 
+@pytest.mark.slow
 def test_syncer_without_memory_for_the_uploads_is_named() -> None:
     assert "has 4 GB" in predict(regions(5000.0, syncer=SyncerPlace(memory_gb=4))).trouble
 
 
+@pytest.mark.slow
 def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() -> None:
     setup = regions(2000.0)
     thin = replace(setup.sites[0], name="hut", up_mbit_s=4.0)
@@ -115,6 +121,7 @@ def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:
     assert predicted.down_bytes_s == pytest.approx(encoded_bytes("int8", 12_000_000_000) / 72)
 
 
+@pytest.mark.slow
 def test_version_0_travels_in_its_dtype_and_a_late_learner_gets_fp32() -> None:
     predicted = Prediction(regions(1000.0), 24, 24, 24, "int4", "int4")
     site, bf16_s = predicted.setup.sites[0], 24e9 * 8 / 1e9
@@ -238,6 +245,7 @@ def test_more_gpus_divide_a_sites_work() -> None:
     assert one.learner_bytes["device"] == 16 * many.learner_bytes["device"] == 8 * 10**9
 
 
+@pytest.mark.slow
 def test_the_example_is_read() -> None:
     setup = read_setup(EXAMPLE)
     assert setup.params == 12_000_000_000 and len(setup.sites) == 4

@@ -97,7 +97,7 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
     with running([*command, "--new"]) as process:
         client = begun(process.ready()["port"])
         merger = Merger(client)
-        while client.news.phase == "training":
+        while client.http.status()["merged"] < 150:
             merger.round()
         client.await_phase(ENDED)
         client.leave()

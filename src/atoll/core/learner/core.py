@@ -150,8 +150,8 @@ class LearnerCore:
                 "lower the learning rate, and use bf16 instead of fp16 parameters"
             )
             self._leave(text, NON_FINITE, failed=True)
-        elif state.now_s >= state.uncounted_since_s + self._uncounted_limit_s():
-            minutes = self._uncounted_limit_s() / 60
+        elif self._is_uncounted():
+            minutes = (state.now_s - state.uncounted_since_s) / 60
             text = f"none of its work was merged for {minutes:.0f} minutes: {state.warning}"
             self._leave(text, TOO_SLOW, failed=True)
         elif state.phase == LEAVING and self._fragments.has_sent_everything:
@@ -159,9 +159,12 @@ class LearnerCore:
         elif state.ended_why:
             self._end_with_run()
 
-    def _uncounted_limit_s(self) -> float:
-        period_s = max(self.settings.H, self.state.paced_steps) * self.state.pace_s
-        return max(UNCOUNTED_S, UNCOUNTED_PERIODS * period_s)
+    def _is_uncounted(self) -> bool:
+        """Whether its link has kept its work out for long, while that of others was merged."""
+        state = self.state
+        num_versions = state.versions - state.uncounted_since_versions
+        is_long = state.now_s >= state.uncounted_since_s + UNCOUNTED_S
+        return is_long and num_versions >= UNCOUNTED_PERIODS * self.settings.P
 
     def _order_initial_upload(self) -> None:
         state, P = self.state, self.settings.P
@@ -478,8 +481,8 @@ class LearnerCore:
         could_count = has_rounds and state.phase == TRAINING and not state.busy
         if was_merged or not news.is_too_slow or not could_count:
             state.uncounted_since_s = NEVER
-        else:
-            state.uncounted_since_s = min(state.uncounted_since_s, state.now_s)
+        elif state.uncounted_since_s == NEVER:
+            state.uncounted_since_s, state.uncounted_since_versions = state.now_s, state.versions
 
     def _begin_life(self, incarnation: int) -> None:
         """Forget the earlier life, and get all fragments from the syncer again.

@@ -186,6 +186,8 @@ class LearnerState:
     """Whether rounds don't wait for its link, or didn't until the run began to end."""
     uncounted_since_s: float = NEVER
     """Since when it has trained with a link that is too slow, and had nothing merged."""
+    uncounted_since_versions: int = 0
+    """What `versions` was then."""
     non_finite_cuts: int = 0
     """How many of the latest cuts in a row had infinite or NaN values."""
     non_finite_step: int = 0

@@ -215,6 +215,8 @@ class SyncerCore:
         # Update the learner's counts first, or rounds would expect too few tokens from it.
         if stepped:
             self._count_step(member)
+        elif member.has_stopped:
+            state.count_tokens(member, said.tokens, said.step)
         presence_changed = is_back
         if is_newer:
             presence_changed |= self._update_busy(member)

@@ -9,6 +9,9 @@ With P = 8 and rounds of 408 s, calls are 51 s apart. By then the last upload ha
 doesn't grow old while it waits for the link. The gap is a time, and not a number of steps: among
 many learners, there is always one that takes 2 more steps in just over one step's time.
 
+**A site with several processes** holds a buffer for two steps with each cut and each install. Its
+four buffers are then just enough for one fragment per step, so calls are a bit further apart.
+
 **A site that is yet to come** is assumed to have a thin link. Sites take unlike times to load a
 large model. With short rounds meanwhile, one that is three minutes late would first have to
 download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can start at once.
@@ -61,6 +64,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     if not step_s:
         return False
     state.paced_s = state.now_s
+    state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
     before = state.pace
     members = [member for member in state.roster.everybody() if _has_a_link(member, state)]
     timing = Timing(
@@ -90,10 +94,10 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 
 
 def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
-    """When the links will be free for the next call. The first one also gets them measured."""
+    """When the sites will be free for the next call. The first one also gets the links measured."""
     if not state.schedule.num_calls:
         return 0.0
-    free_s = state.called_s + state.pace.period_s / settings.P
+    free_s = state.called_s + max(state.pace.period_s / settings.P, state.serving_s)
     return max(free_s, state.new_site_s + AWAITED_S) if state.measuring else free_s
 
 
@@ -114,6 +118,11 @@ def skipped_rounds(fragment: Fragment, cuts: Iterable[Cut], settings: ProtocolSe
     usual_steps = settings.period_steps(fragment.version + int(fragment.skipped_rounds))
     num_steps = min(fragment.paced_steps, max(cut.steps for cut in cuts))
     return fragment.skipped_rounds + max(0.0, num_steps / usual_steps - 1)
+
+
+def _has_several_processes(state: SyncerState) -> bool:
+    """Whether a trusted learner has. See the top of this file."""
+    return any((member.said.steps_ahead or 0) > 1 for member in guests.trusted_live(state))
 
 
 def _has_an_old_learner(members: list[Member], state: SyncerState) -> bool:
@@ -167,16 +176,6 @@ def _download_s(member: Member, run: RunSettings) -> float:
     """The same for downloading the changes of every fragment."""
     bytes_s = member.said.down_bytes_s or member.said.up_bytes_s
     return run.down_bytes / bytes_s if bytes_s else 0.0
-
-
-def fewest_steps_for(members: Iterable[Member], settings: ProtocolSettings) -> int:
-    """The shortest period in which these learners can cut and install every fragment.
-
-    With several processes, each of those holds a buffer for two steps. Four buffers are then just
-    enough for one fragment per step.
-    """
-    is_delayed = any((member.said.steps_ahead or 0) > 1 for member in members)
-    return math.ceil(HEADROOM * settings.P) if is_delayed and settings.follows_links else 0
 
 
 def allowance_s(state: SyncerState, settings: ProtocolSettings) -> float:

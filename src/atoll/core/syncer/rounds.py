@@ -149,7 +149,6 @@ class Rounds:
         # (2 * tau). Otherwise learners would do most of their work during rounds, on top of an
         # outdated version.
         period = max(settings.period_steps(fragment.version), min(settings.H, 2 * round.tau))
-        period = max(period, pacing.fewest_steps_for(guests.trusted_live(state), settings))
         state.schedule.called(fragment.number, period)
         self.mark_changed(fragment, [member.name for member in live])  # their news has the call
 
@@ -435,6 +434,9 @@ class Rounds:
             # Until a learner has had work merged that agrees with the others' work, its tokens per
             # step are capped at the usual number. Otherwise it could end the run early.
             num_tokens = cut.tokens
+            if member.has_stopped and cut.at_step == member.step and name not in self.state.guests:
+                # Several processes only add up a step's tokens after they have cut.
+                num_tokens = max(num_tokens, member.tokens - cut.first_token)
             if usual and not member.step_tokens:
                 num_tokens = min(num_tokens, round(usual * cut.steps))
             if contribution.counts:

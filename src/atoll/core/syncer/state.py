@@ -313,6 +313,8 @@ class SyncerState:
     """See `pacing.py`. `paced_s` is when it was worked out, `told_period` the last one logged."""
     paced_s: float = 0.0
     told_period: int = 0
+    serving_s: float = 0.0
+    """The time that sites need between two calls, whatever their links."""
     is_new_model: bool = False
     """Whether the last merge took the large outer step of a new model."""
     measuring: list[str] = field(default_factory=list)
