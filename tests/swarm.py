@@ -93,7 +93,7 @@ def run_seed(seed: int, faults_s: float = 240.0) -> Outcome:
         world.run_for(faults_s * slower)
         storm.over = True
         heal(world)
-        expect_progress(world)
+        expect_progress(world, slower)
         _expect_shares(world)
         assert not world.syncer.core.state.from_newer_copy, "a restart looked like an old copy"
         _expect_balance(world)
@@ -416,7 +416,7 @@ def heal(world: World) -> None:
         node.revive()
 
 
-def expect_progress(world: World) -> None:
+def expect_progress(world: World, slower: float = 1.0) -> None:
     """Wait until every fragment is merged again, with work of every learner that can keep up.
 
     No fragment may be merged much less often than the others. Fails after a limited time.
@@ -426,7 +426,8 @@ def expect_progress(world: World) -> None:
     merged_before = len(world.checks.merged_in)
     step_s = max(node.island.step_s for node in world.learners.values())
     settings = world.settings
-    limit_s = 200.0 + world.run.max_away_s + 12 * settings.H * step_s * (1 + settings.P / 2)
+    limit_s = 200.0 * max(1, slower) + world.run.max_away_s  # the last faults may still last
+    limit_s += 12 * settings.H * step_s * (1 + settings.P / 2)
     limit_s += 25 * max(_round_s(node, world) for node in world.learners.values())
 
     honest = [node for node in world.learners.values() if node.boast == 1]
@@ -472,13 +473,14 @@ def _expect_last_work(world: World, storm: Storm) -> None:
     nodes = world.learners.values()
     step_s = max(node.island.step_s for node in nodes)
     world.run_for(50.0 * storm.slower)  # the last evaluation or restart is over by then
+    state = world.syncer.core.state
+    counted = [member for member in state.roster.live() if member.unmerged]
+    world.syncer.tell(StopAsked("enough"))
+    world.run_until(lambda: not state.proposed, math.inf)  # until then, a crash would forget it
     has_fault = storm.dice.random() < 0.5
     if has_fault:
         fault = storm.kinds[storm.dice.choice(sorted(storm.kinds))]
         world.clock.after(storm.dice.random() * 2 * step_s, fault)
-    state = world.syncer.core.state
-    counted = [member for member in state.roster.live() if member.unmerged]
-    world.syncer.tell(StopAsked("enough"))
     limit_s = 3 * world.run.max_away_s + 100 * step_s + 200 * storm.slower
     limit_s += 50 * max(_round_s(node, world) for node in nodes)
     if not world.run_until(lambda: world.syncer.core.state.phase == ENDED, limit_s):

@@ -254,7 +254,7 @@ def _digest(orders: list[Order]) -> str:
     return hashlib.sha256(repr(orders).encode()).hexdigest()
 
 
-_SAVED = ("position", "states", "uploads", "looks", "merges", "cpu_s")
+_SAVED = ("position", "mergers", "states", "uploads", "looks", "merges", "cpu_s")
 
 
 def _name_of(cut: Cut) -> str:
