@@ -84,8 +84,8 @@ def test_learner_without_a_syncer_exits_in_time_after_sigterm(
     real_run.kill("syncer")
     for name in ("ann", "bob"):
         real_run.signal(name, signal.SIGTERM)
-    real_run.wait("the notice", lambda: "will exit within 600 s" in real_run.said("bob"))
+    real_run.wait("the notice", lambda: "bob is leaving" in real_run.said("bob"))
     real_run.signal("bob", signal.SIGTERM)
     assert real_run.end_of("bob") == -signal.SIGTERM, "and not when its time is over"
     assert real_run.end_of("ann") == 0
-    assert "it ran out of time" in real_run.said("ann")
+    assert "can't send its remaining work" in real_run.said("ann")

@@ -274,7 +274,8 @@ def _show(predicted: Prediction) -> None:
 def _why_that_long(predicted: Prediction) -> str:
     took = short_duration(predicted.round_s)
     if predicted.pace.steps < predicted.H and predicted.pace.coding == USUAL:
-        return f"{took}, which is the usual; {predicted.first_H} steps at first"
+        first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
+        return f"{took}, which is the usual{first}"
     why = reason(replace(predicted.pace, alike_mbit_s=()))  # unlike a run, we know which link it is
     if predicted.pace.link and predicted.is_syncers_link_full:
         why = "of the syncer's link"

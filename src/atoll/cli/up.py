@@ -53,7 +53,7 @@ def up(
             metavar="PLACE",
             help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
             "ray://HEAD or sky://CLOUD. Repeat it for each site. Words after the place are added "
-            "to that site's command: --site 'ssh://me@box --batch-size 2'.",
+            "to that site's command, such as a smaller batch: --site 'PLACE WORDS'.",
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="The run's name. Default: this folder's.")] = "",

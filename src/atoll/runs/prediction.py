@@ -629,6 +629,8 @@ def predict(setup: Setup) -> Prediction:
     shortest = _at_its_shortest(setup)
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
     pace = played.pace
+    serving_s = shortest.P * played.world.syncer.core.state.serving_s
+    needed_steps = max(pace.steps, round(serving_s / shortest.step_s))
     counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
     uplinks = [codec_of(pace.up_coding(site.name), shortest.uplink) for site in counting]
     return replace(
@@ -636,8 +638,8 @@ def predict(setup: Setup) -> Prediction:
         uplink=max(uplinks, key=lambda codec: BITS[codec]),
         downlink=codec_of(pace.down_coding, shortest.downlink),
         setup=replace(setup, sites=counting),
-        H=max(shortest.H, pace.steps),
-        first_H=max(shortest.first_H, pace.steps),
+        H=max(shortest.H, needed_steps),
+        first_H=max(shortest.first_H, needed_steps),
         pace=pace,
         played_s=played.took_s,
         start_s=played.start_s,

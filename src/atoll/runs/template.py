@@ -55,7 +55,7 @@ recipe = "{recipe}"
 
 [run]
 run = "{run}"
-# The run's length, as budget_tokens or budget_steps. It counts the merged work of all sites.
+# The run's length, as budget_tokens or budget_steps. It counts the work of all sites.
 # With 0, the length comes from the config of a Trainer, Lightning or torchtitan.
 {budget}
 # If sites have different kinds of data, each counts by its share, whatever the site's speed. Atoll
