@@ -20,7 +20,7 @@ def plan(*options: object) -> int:
 @pytest.mark.slow
 def test_plan_says_how_long_a_round_takes_and_why(capsys):
     assert plan(EXAMPLE) == 0
-    assert "24 steps" in capsys.readouterr().out
+    assert "29 steps" in capsys.readouterr().out
     assert (
         plan("--params", "8B", "--step-s", 2, "--sites", 2, "--up-mbit-s", 100, "--pretrained") == 0
     )

@@ -120,7 +120,7 @@ def test_site_that_dies_with_its_last_work_is_reported(is_restarted: bool) -> No
     died_s = world.clock.now_s
     play_until(played, ENDED)
     missing = 30 - world.syncer.core.status()["merged_steps"]
-    assert missing > 0 and f"but {missing} steps" in state.why
+    assert missing > 0 and f"but {missing} of its 30 steps" in state.why and "lost: b" in state.why
     assert world.clock.now_s - died_s < (60 if is_restarted else 180)
     assert has_all_work_of(played, "a")
 
@@ -255,3 +255,11 @@ def test_slower_world_makes_the_same_run(params: float, mbit_s: float, num_proce
     usual = outcome(1)
     for factor in (4, 16, 64):
         assert outcome(factor) == pytest.approx(usual, rel=0.02), f"{factor} times as long"
+
+
+def test_rows_of_a_site_that_left_in_order_are_not_read_again_after_its_restart() -> None:
+    run = sail(run={"dataset_items": 10_000, "lease_items": 40}, H=120).go(10.0)
+    run["b"].leave()
+    run.until(lambda: run["b"].over_code == "left")
+    run.go(1.0)["b"].revive()
+    assert run.go(5.0)["b"].step and not run.syncer.state.leases.repeats

@@ -192,6 +192,8 @@ def _show(predicted: Prediction) -> None:
     step_tokens = fmean(site.step_tokens for site in setup.sites)
     speed = f"{predicted.tokens_s:,.0f} per second, if a site's step has {step_tokens:,.0f}"
     length = f"{tokens:.3g} tokens{assumed} at {speed}"
+    has_pauses = any(site.load_s or site.pauses for site in setup.sites)
+    pauses = "" if has_pauses else "; without loading, evaluating and saving"
     uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"
     if on_disk:
         uploads += f"; {_size(on_disk)} of state go to its disk"
@@ -206,7 +208,7 @@ def _show(predicted: Prediction) -> None:
         "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
         "time": (
             short_duration(HOUR_S * predicted.hours),
-            f"{setup.steps:,} steps in all" if setup.steps else length,
+            (f"{setup.steps:,} steps in all" if setup.steps else length) + pauses,
         ),
         "cost": (
             f"{sum(predicted.cost.values()):,.0f}",

@@ -247,6 +247,10 @@ class Members:
             return
         place = f", replacing {member.in_place_of}" if member.in_place_of else ""
         self.out.note("joined", f"{name} joined{place}")
+        sizes = {state.size_of(site) for site in state.sites.values()}
+        if len(sizes) > 1:
+            text = f"the sites read {min(sizes):,} to {max(sizes):,} rows per step"
+            self.out.note("rows", f"{text}, so the run counts in steps of {max(sizes):,}")
         self._let_in(member)
         scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
 
@@ -271,10 +275,20 @@ class Members:
             # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
+            self.state.leases.settle(old.incarnation, self._merging_tokens(old))
         self.state.rivals.pop(old.name, None)
         reason = self._end(old, REPLACED, f"process {process} joined under its name")
         self._tell_refused(old.name, old.process, old.incarnation, reason)
         self.out.add(fx.Close(old.name, old.process, reason))
+
+    def _merging_tokens(self, member: Member) -> int:
+        """Up to where a learner's work is in every fragment, once the ordered merges are done."""
+        ends = list(member.through)
+        for fragment in self.state.fragments:
+            for work in fragment.merge.contributions if fragment.merge else ():
+                if work.cut.id.incarnation == member.incarnation:
+                    ends[fragment.number] = work.cut.end_token
+        return min(ends)
 
     def _warn_about_config(self, member: Member, plan: SitePlan, before: SitePlan | None) -> None:
         """Warn if a new member's config differs from the other sites', or from its earlier one."""

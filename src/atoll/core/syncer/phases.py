@@ -27,6 +27,7 @@ from atoll.core.events import NEVER
 from atoll.core.plans import ALL_TRAINED
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer import progress
+from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
@@ -80,11 +81,13 @@ class Phases:
     def _missing_work(self) -> str:
         """What to add to the reason for the end, if work was lost after the sites had stopped."""
         state, run = self.state, self.run
-        missing = state.in_config_steps(state.length(run) - state.spent, run)
+        length = state.in_config_steps(state.length(run), run)
+        missing = length - state.in_config_steps(state.spent, run)
         if state.why != ALL_TRAINED or missing <= 0:
             return ""
-        share = 1 - state.spent / state.length(run)
-        return f", but {missing:,} {run.unit} ({share:.1%}) didn't reach the model"
+        gone = enumerated([*state.missing, *state.roster.names(AWAY)])
+        who = f" (lost: {gone})" if gone else ""
+        return f", but {missing:,} of its {length:,} {run.unit} didn't reach the model{who}"
 
     def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""

@@ -21,6 +21,8 @@ one of the first. People are shown steps of the largest batch (`SyncerState.in_c
 
 from __future__ import annotations
 
+import math
+
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing, shares
 from atoll.core.syncer.causes import UNSENT
@@ -67,10 +69,20 @@ def must_stop(state: SyncerState, run: RunSettings) -> bool:
     return state.phase == FINISHING
 
 
-def share_done(state: SyncerState, run: RunSettings) -> float:
-    """The progress from 0 to 1, with that of an earlier run which this one continues."""
+def share_of(amount: float, state: SyncerState, run: RunSettings) -> float:
+    """Some progress from 0 to 1, with that of an earlier run which this one continues."""
     skipped = state.skipped(run)
-    return min(1.0, max(0.0, skipped + state.progress) / max(1, skipped + state.length(run)))
+    return min(1.0, max(0.0, skipped + amount) / max(1, skipped + state.length(run)))
+
+
+def shown(state: SyncerState, run: RunSettings) -> float:
+    """The progress for people, who don't count a step before it has ended."""
+    under_way = math.fsum(
+        member.counts * (member.said.steps_ahead or 0) * step_worth(state, run, member)
+        for member in state.roster.everybody()
+        if member.unmerged
+    )
+    return share_of(max(state.spent, state.progress - under_way), state, run)
 
 
 def step_worth(state: SyncerState, run: RunSettings, member: Member) -> float:

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import math
 
+from atoll.core.arithmetic import total
 from atoll.core.reasons import Reason
 from atoll.core.scaling import FACTOR_PER_SITE, FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -125,7 +126,8 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
 def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A warning if the run is too short for its number of sites."""
     num_sites, length = settings.M, state.length(run)
-    step_size = state.usual_step.tokens if run.unit == "tokens" else state.size_of(None)
+    sizes = [state.size_of(site) for site in state.sites.values()] or [1]
+    step_size = state.usual_step.tokens if run.unit == "tokens" else total(sizes) / len(sizes)
     if num_sites == 1 or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)

@@ -449,8 +449,8 @@ def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> di
         data, plan = data_of(name, site, run), state.plans.get(name)
         found[name] = Seen(
             data=data,
-            steps=site.steps,
-            counted=site.counted,
+            steps=site.steps * _relative_size(state, name),
+            counted=site.counted * _relative_size(state, name),
             passes=site.counted * plan.epochs / plan.steps if plan else 0.0,
             share=shares.get(data, 0.0),
         )

@@ -107,7 +107,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else state.in_config_steps(spent, run),
         "budget_steps": 0 if run.budget_tokens else state.in_config_steps(length, run),
-        "share_trained": progress.share_done(state, run),
+        "share_trained": progress.shown(state, run),
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
@@ -210,7 +210,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
-        return f"{state.why}; {_last_work(state, settings, run)}"
+        return _last_work(state, settings, run)
     if state.roster.count(LIVE) and not trusted_live(state):
         return (
             "only guests are live, and their work is only merged with that of a trusted site: "
@@ -244,8 +244,11 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
 
 def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """How far the end of the run has come."""
+    stepping = [member.name for member in trusted_live(state) if member.said.steps_ahead]
+    if stepping:
+        return f"the last steps are under way at {enumerated(stepping)}"
     num_final = len([fragment for fragment in state.fragments if fragment.final])
-    text = f"merging the last work, {num_final} of {len(state.fragments)} parts done"
+    text = f"{state.why}; merging the last work, {num_final} of {len(state.fragments)} parts done"
     for fragment in state.fragments:
         if fragment.in_last_round and not fragment.final:
             name = ending.awaited(state, settings, run, fragment)
