@@ -33,6 +33,7 @@ from atoll.core.plans import SitePlan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import progress
+from atoll.core.syncer.causes import TOO_SLOW
 from atoll.core.syncer.contributions import contribution_of
 from atoll.simulator.checkers import Violation
 from atoll.simulator.learner_node import LearnerNode
@@ -440,7 +441,8 @@ def expect_progress(world: World, slower: float = 1.0) -> None:
             return f"merges by fragment {rounds}"
         recent = list(world.checks.merged_in)[merged_before:]
         merged = {(cut.learner, fragment) for cut, fragment in recent}
-        told = world.syncer.core.state.pace.too_slow  # any other site has to count
+        told = {*world.syncer.core.state.pace.too_slow}  # any other site has to count
+        told |= {node.name for node in honest if node.over_code == TOO_SLOW}
         wanted = {(name, p) for name in able if name not in told for p in range(settings.P)}
         return f"nothing merged of {sorted(wanted - merged)}" if wanted - merged else ""
 

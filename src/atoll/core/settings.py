@@ -104,8 +104,7 @@ class ProtocolSettings:
     beat_s: float = field(default=2.0, metadata=INTERNAL)
     """A learner reports at least this often."""
     first_round_s: float = field(default=30.0, metadata=INTERNAL)
-    """Time limit for a round's uploads until those have been measured. Steps are waited for on top
-    of it (`Round.is_early`)."""
+    """The shortest time limit for a round until upload times have been measured."""
     min_round_s: float = field(default=1.0, metadata=INTERNAL)
     """Lower bound on a round's time limit."""
     retry_s: float = field(default=1.0, metadata=INTERNAL)

@@ -135,7 +135,7 @@ class LearnerNode:
 
     def leave(self, limit_s: float = 30.0) -> None:
         """The loop ends, and the learner leaves the run."""
-        if self.alive and self._agreed_tokens < self.tokens:
+        if self.alive and not self.frozen and self._agreed_tokens < self.tokens:
             self._boundary()
         self.tell(ev.LeaveAsked("the loop is over", limit_s))
 

@@ -193,11 +193,13 @@ def new_round(
         limit_steps = settings.tau_limit_steps(paced_steps)
         known_step_s = step_s if needed_s else 0.0  # it is of no use until arrivals are measured
         tau = fewest_steps(known_step_s, needed_s + sync_s, limit_steps)
-    limit_s = settings.first_round_s
+    # The first cuts may have to queue behind version 0, so they get a whole period.
+    fastest_s = min((member.pace_s for member in live if member.pace_s), default=0.0)
+    limit_s = max(settings.first_round_s, settings.H * fastest_s)
     if live and all(member.arrive_s > 0 for member in live):
         # This limit is for learners that hang; a round usually closes long before it. Each learner
         # is allowed twice its usual time, because links vary, plus one step, because a call may
-        # just miss a boundary. The step time is only a claim, so it is capped at `first_round_s`.
+        # just miss a boundary. The step time is only a claim, so it is capped.
         needs_s = [2 * member.arrive_s + min(member.pace_s, limit_s) for member in live]
         limit_s = max(settings.min_round_s, *needs_s)
     grace = grace_s(settings, tau, step_s, to_quorum_s + sync_s)
