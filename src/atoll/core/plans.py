@@ -55,6 +55,8 @@ class SitePlan:
     """Rows per step; 0 if the run can't choose which rows its loader reads (`syncer/leases.py`)."""
     step_size: int = 0
     """How much data a step reads in all processes together: rows, or tokens if it counts those."""
+    ends_itself: bool = False
+    """Whether its loop has to get to its own end, because a script's last lines follow it."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -75,6 +77,7 @@ class SitePlan:
             is_rl=record.get("plan_is_rl") == "True",  # older logs don't have these
             step_rows=int(record.get("plan_step_rows", 0)),
             step_size=int(record.get("plan_step_size", 0)),
+            ends_itself=record.get("plan_ends_itself") == "True",
         )
 
     def settings(self) -> dict[str, str]:

@@ -58,8 +58,12 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
 
 
 def is_trained(state: SyncerState, run: RunSettings) -> bool:
-    """Whether the sites have trained enough. A run may have no length until a trainer joins."""
-    return 0 < state.length(run) <= state.progress + ROUNDING
+    """Whether the sites have trained enough. A run may have no length until a trainer joins.
+
+    If the length is that of whole loops, telling them ahead would cut off their last lines.
+    """
+    progress = state.spent if state.loops_end_themselves else state.progress
+    return 0 < state.length(run) <= progress + ROUNDING
 
 
 def must_stop(state: SyncerState, run: RunSettings) -> bool:

@@ -331,6 +331,8 @@ class SyncerState:
     """Each trusted site's latest plan, and the length that follows from them (`plans.py`)."""
     planned_steps: int = 0
     """In the budget's unit, which may be rows."""
+    loops_end_themselves: bool = False
+    """See `SitePlan.ends_itself`."""
 
     sites: dict[str, TrustedSite] = field(default_factory=dict)
     """The trusted sites. This and the following fields are for `shares.py`."""
@@ -573,6 +575,7 @@ class SyncerState:
         if "sets_length" in fields:
             remember(self.plans, name, plan)
             self.planned_steps = length_of(self.plans.values(), self.size_of)
+            self.loops_end_themselves = any(other.ends_itself for other in self.plans.values())
         if "lease_items" in fields and not self.leases.offers_data:
             size = int(fields["lease_items"])
             self.leases = LeaseBook(plan.rows, size, data=plan.data)

@@ -164,7 +164,7 @@ def _plan_for(loop: ScriptLoop | None) -> SitePlan | None:
     if loop is None or loop.num_steps is None or site.NUM_LOOPS not in os.environ:
         return None
     num_steps = math.ceil(loop.num_steps * float(os.environ[site.NUM_LOOPS]))
-    return SitePlan(min(LARGEST_BUDGET, num_steps))
+    return SitePlan(min(LARGEST_BUDGET, num_steps), ends_itself=True)
 
 
 def shuffle_per_site(loader: DataLoader[Any]) -> None:
