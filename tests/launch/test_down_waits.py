@@ -1,4 +1,4 @@
-"""How long `atoll down` waits for the last round, in virtual time."""
+"""How long `atoll down` waits for the last merges, in virtual time."""
 
 from __future__ import annotations
 

@@ -180,7 +180,7 @@ class Handlers:
         return Result(body=msgspec.json.encode(plain))
 
     async def stop(self, _: Call) -> Result:
-        """End the run now, after its last rounds."""
+        """End the run now: the sites stop, and send their last work."""
         if self._driver.run is None:
             text = "no site has joined yet, so there is nothing to end"
             raise Refusal(409, "not_begun", f"{text}: stop the syncer with Ctrl-C")

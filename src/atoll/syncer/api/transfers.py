@@ -308,7 +308,7 @@ class TransferDesk:
         if member is None or member.incarnation != cut.incarnation:
             raise _rejection(Reason(LIFE_OVER, f"{cut} is from before {cut.learner} rejoined"))
         if fragment.final:
-            raise _rejection(Reason("closed", f"fragment {number} has had its last round"))
+            raise _rejection(Reason("closed", f"fragment {number} has had its last merge"))
         return False
 
     def _reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
