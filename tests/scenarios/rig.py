@@ -177,6 +177,7 @@ class Rig:
             "PYTHONPATH": warm.python_path(HERE / "probe"),
             **self._warm,
             "OMP_NUM_THREADS": "1",
+            "THP_MEM_ALLOC_ENABLE": "1",  # huge pages save the real model a tenth of its time
             "SCENARIO_HOME": str(self.home),
             "SCENARIO_STEP_S": str(3 * STEP_S if site and site.is_slow else STEP_S),
         }
