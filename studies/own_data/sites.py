@@ -178,7 +178,7 @@ class Sites(Payload):
         is_fixed = self.settings.run.rate_factor != "auto"
         ceiling = math.inf if is_fixed else rate_ceiling(self.layout)
         for optimizer in loop.optimizers:
-            ScaledSteps(optimizer, lambda: node.core.state.rate_factor, ceiling).hook()
+            ScaledSteps(optimizer, lambda: node.core.state.scaling, ceiling).hook()
 
     def training(self, learner: str) -> str:
         return kind_of_training(self.start_kind, self.sites[learner].loop.optimizers, None)
@@ -186,9 +186,9 @@ class Sites(Payload):
     def step(self, learner: str) -> int:
         site, node = self.sites[learner], self.world.learners[learner]
         known = node.core.state
-        own = max(0, node.step - known.settled)  # as in `Learner.progress`
+        own = max(0, node.step - known.done_step) * known.step_share  # as in `Learner.progress`
         before = site.progress if known.budget == site.budget else 0.0
-        site.progress = max(before, min(1.0, (known.merged + own) / (known.budget + own)))
+        site.progress = max(before, (known.done + own) / (1 + own))
         site.budget, site.figures = known.budget, site.loop.step(site.progress)
         site.watch.stepped(site.progress)
         if why := HINTS.get(site.watch.hint):

@@ -3,11 +3,11 @@
     python studies/same_config/study.py            do the runs that are missing, and print them
     python studies/same_config/study.py --table    only print the table
 
-The training and the merges are real, and Atoll's own cores decide what happens, in simulated time:
-a step takes a second, and sending a fragment 0.4 s. Results are added to
-`results/same_config.jsonl` as they come, so several processes can work with different `--only`.
-All runs take about five hours on one core, and up to 16 GB. They need the extra `hf`, and Debian's
-`wordnet-base`.
+Each config has an accumulation of 8, and the rate at which one machine does best. The training and
+the merges are real, and Atoll's own cores decide what happens, in simulated time: a whole batch
+takes eight seconds, and sending a fragment 0.4 s. Results are added to `results/same_config.jsonl`
+as they come, so several processes can work with different `--only`. All runs take about two hours
+on one core. They need the extra `hf`, Debian's `wordnet-base`, and Python's own tests.
 """
 
 from __future__ import annotations
@@ -18,104 +18,84 @@ import json
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import numpy as np
 import torch
 
 from atoll.simulator.network import Link
-from own_data.sites import Cell, Sites, alone
+from own_data.sites import LINK, alone
+from same_config.sites import WHOLE_STEP_S, Trainers
 from same_config.tasks import TASKS
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "same_config.jsonl"
-LONG_ROUNDS: dict[str, Any] = {
-    "link": Link(delay_s=0.05, bulk_s=10.0),
-    "protocol": {"H": 96, "first_H": "H"},
-}
-"""A fragment is merged every 96 steps, and takes 20 from its cut to its install."""
+ACCUMULATION = 8
+SEEDS = (0, 1)
 Result = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """A row of the table."""
+    """One machine tries each of the `rates`, and the sites get the best."""
 
     task: str
-    rate: float
     steps: int
+    rates: tuple[float, ...]
     sites: tuple[int, ...] = (2, 4, 8)
-    num_seeds: int = 2
-    has_long_rounds: bool = False
-    is_forced: bool = False
-    """Atoll leaves this training alone. The study checks what the factor would do."""
-
-    def __str__(self) -> str:
-        rate = f"{self.rate:.1e}".replace(".0e", "e").replace("e-0", "e-")
-        return f"{self.task}, {rate}, {self.steps} steps" + ", long rounds" * self.has_long_rounds
 
 
-LORA, ENCODER = "distilgpt2, LoRA", "MiniLM classifier"
 CONFIGS = (
-    # Customary rates.
-    Config(LORA, 2e-4, 120),
-    Config(ENCODER, 5e-5, 200),
-    Config("SmolLM2-135M", 2e-5, 100, sites=(2, 4)),
-    # Three times those, and more.
-    Config(LORA, 6e-4, 120, sites=(4, 8), num_seeds=1),
-    Config(LORA, 2e-3, 120, sites=(8,), num_seeds=1),
-    Config(ENCODER, 1.5e-4, 200, sites=(4, 8), num_seeds=1),
-    Config(ENCODER, 3e-4, 200, sites=(8,), num_seeds=1),
-    Config("roberta-base classifier", 6e-5, 120, sites=(4, 8), num_seeds=1),
-    Config("SmolLM2-135M", 6e-5, 100, sites=(4,), num_seeds=1),
-    # Long rounds, and very short runs.
-    Config(ENCODER, 1.5e-4, 800, sites=(8,), num_seeds=1, has_long_rounds=True),
-    Config(LORA, 2e-4, 32, sites=(4,), num_seeds=1),
-    # Other optimizers, and a new model.
-    Config(f"{ENCODER}, SGD", 1e-2, 200, sites=(4,), num_seeds=1),
-    Config(f"{ENCODER}, Muon", 5e-5, 200, sites=(4,), num_seeds=1),
-    Config(f"{ENCODER}, Muon", 1.5e-4, 200, sites=(4,), num_seeds=1),
-    Config("new tiny model", 3e-3, 800, is_forced=True),
+    Config("distilgpt2, LoRA", 96, (1e-3, 2e-3, 4e-3, 8e-3)),
+    Config("MiniLM classifier", 96, (1e-4, 2e-4, 4e-4, 8e-4)),
+    Config("MiniLM classifier, SGD", 96, (0.03, 0.1, 0.3, 1.0), sites=(4,)),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One machine if `num_sites` is 1. It takes `steps`, which may be fewer than the config's."""
+    """One machine if `num_sites` is 1. With a rate of 0, this scores the untrained model."""
 
     config: Config
+    rate: float
     seed: int
-    num_sites: int
-    steps: int
-    is_scaled: bool = False
+    num_sites: int = 1
+    divides_batch: bool = True
+    has_thin_links: bool = False
+    """Whether a round of all fragments takes as long as twelve whole batches."""
 
     def __str__(self) -> str:
-        how = f"{self.num_sites} sites, {'scaled' if self.is_scaled else 'unscaled'}"
-        alone = f"one machine for {self.steps}"
-        return f"{self.config}: {alone if self.num_sites == 1 else how}, seed {self.seed}"
+        how = f"{self.num_sites} sites, {'batch' if self.divides_batch else 'steps'} divided"
+        where = "one machine" if self.num_sites == 1 else how + ", thin links" * self.has_thin_links
+        return f"{self.config.task}, {self.rate:g}: {where}, seed {self.seed}"
 
 
-def on_one_machine(config: Config, seed: int) -> list[Run]:
-    """No training, and the config at a quarter, half and all of its length."""
-    lengths = (0, config.steps // 4, config.steps // 2, config.steps)
-    return [Run(config, seed, 1, steps) for steps in lengths]
+def stored() -> dict[str, Result]:
+    """The results so far, by the run's name."""
+    lines = RESULTS.read_text().splitlines() if RESULTS.exists() else []
+    return {result["run"]: result for result in map(json.loads, lines)}
 
 
-def planned() -> Iterator[Run]:
-    """Every run. All first seeds come first."""
-    for seed in range(max(config.num_seeds for config in CONFIGS)):
-        for config in CONFIGS:
-            if seed >= config.num_seeds:
-                continue
-            yield from on_one_machine(config, seed)
+def best_rate(config: Config) -> float:
+    """The rate with the lowest held-out loss on one machine, with the first seed."""
+    results = stored()
+    return min(config.rates, key=lambda rate: results[str(Run(config, rate, 0))]["loss"])
+
+
+def planned(config: Config) -> Iterator[Run]:
+    """Every run of a config. The search for the rate comes first."""
+    yield from (Run(config, rate, 0) for rate in config.rates)
+    rate = best_rate(config)
+    for seed in SEEDS:
+        yield from (Run(config, 0, seed), Run(config, rate, seed))
+    for divides_batch in (True, False):
+        for seed in SEEDS:
             for num_sites in config.sites:
-                yield Run(config, seed, num_sites, config.steps, is_scaled=True)
-                yield Run(config, seed, num_sites, config.steps)
+                yield Run(config, rate, seed, num_sites, divides_batch)
+            yield Run(config, rate, seed, 4, divides_batch, has_thin_links=True)
 
 
 @lru_cache(maxsize=1)
@@ -125,72 +105,51 @@ def task_named(name: str) -> Any:
 
 def result_of(run: Run) -> Result:
     """Do one run."""
-    config, task = run.config, task_named(run.config.task)
-    task.rate_peak, task.budget_steps = config.rate, config.steps
+    task = task_named(run.config.task)
+    task.rate_peak, task.budget_steps = run.rate, run.config.steps
     if run.num_sites == 1:
-        return {"score": alone(task, torch.arange(len(task.parts)), run.steps, run.seed)}
-    factor = 0.7 * run.num_sites if config.is_forced else "auto"
-    settings = {"rate_factor": factor if run.is_scaled else 1.0}
-    rounds = LONG_ROUNDS if config.has_long_rounds else {}
-    sites = Sites(
-        task, Cell(task.name, run.num_sites, True, "equal"), run.seed, run=settings, **rounds
-    )
+        num_steps = run.config.steps if run.rate else 0
+        return {"loss": alone(task, torch.arange(len(task.parts)), num_steps, run.seed)}
+    link = LINK
+    if run.has_thin_links:
+        num_trained = sum(p.numel() for p in task.model().parameters() if p.requires_grad)
+        bytes_s = num_trained / 2 / (12 * WHOLE_STEP_S)  # four bits for each
+        link = Link(up_bytes_s=bytes_s, down_bytes_s=bytes_s)
+    accumulation = ACCUMULATION if run.divides_batch else 1
+    sites = Trainers(task, run.num_sites, accumulation, run.seed, link)
+    loss = sites.run()
     return {
-        "score": sites.run(),
-        "seconds": round(sites.world.clock.now_s),
-        "steps": sum(sites.steps.values()),
-        "last_factor": sites.world.syncer.core.state.rate_factor,
+        "loss": loss,
+        "time": round(sites.world.clock.now_s / (run.config.steps * WHOLE_STEP_S), 3),
+        "rows": round(sites.num_rows / (run.config.steps * task.batch_size), 3),
+        "factor": sites.world.syncer.core.state.rate_factor,
+        "merges": sites.world.syncer.core.state.tally.merges,
     }
 
 
-def stored() -> dict[str, Result]:
-    """The results so far, by the run's name."""
-    lines = RESULTS.read_text().splitlines() if RESULTS.exists() else []
-    return {result["run"]: result for result in map(json.loads, lines)}
-
-
 def table() -> str:
-    """Each cell has the share of one machine's gain without and with scaling, for each seed. Then
-    comes the scaled run's time, as a share of what one machine needs for the same score.
-    """
+    """Each cell has the share of one machine's gain, for each seed."""
     results = stored()
 
-    def kept(run: Run) -> float | None:
-        first, *_, last = on_one_machine(run.config, run.seed)
-        if not all(str(each) in results for each in (first, last, run)):
-            return None
-        before, goal, score = (results[str(each)]["score"] for each in (first, last, run))
-        return float((score - before) / (goal - before))
+    def kept(run: Run) -> str:
+        runs = Run(run.config, 0, run.seed), Run(run.config, run.rate, run.seed), run
+        before, goal, loss = (results[str(one)]["loss"] for one in runs)
+        return f"{100 * (before - loss) / (before - goal):.0f}"
 
-    def time_share(run: Run) -> float:
-        """One machine's time is interpolated, and is never more than the config's."""
-        alone = [each for each in on_one_machine(run.config, run.seed) if kept(each) is not None]
-        best_so_far = np.maximum.accumulate([kept(each) or 0.0 for each in alone])
-        steps = np.interp(kept(run) or 0.0, best_so_far, [each.steps for each in alone])
-        return float(results[str(run)]["seconds"] / steps)
+    def cell(config: Config, num_sites: int, divides_batch: bool, is_thin: bool = False) -> str:
+        rate = best_rate(config)
+        runs = [Run(config, rate, seed, num_sites, divides_batch, is_thin) for seed in SEEDS]
+        shares = [kept(run) for run in runs if str(run) in results]
+        return ", ".join(shares) + "%" if shares else ""
 
-    def percents(runs: list[Run]) -> str:
-        return ", ".join(f"{100 * each:.0f}" for each in map(kept, runs) if each is not None)
-
-    def cell(config: Config, num_sites: int) -> str:
-        unscaled = [Run(config, seed, num_sites, config.steps) for seed in range(config.num_seeds)]
-        scaled = [replace(run, is_scaled=True) for run in unscaled]
-        usual, other = (unscaled, scaled) if config.is_forced else (scaled, unscaled)
-        if not percents(usual):
-            return ""
-        time = fmean(time_share(run) for run in usual if kept(run) is not None)
-        text = f"**{percents(usual)}%** in {time:.2f}"
-        if not percents(other):
-            return text
-        if config.is_forced:
-            return f"{text} ({percents(other)}% if scaled)"
-        return f"{percents(other)} → {text}"
-
-    lines = [["model, rate, length", "2 sites", "4 sites", "8 sites"], ["---"] * 4]
+    columns = ["model, best rate", "divided", "2 sites", "4 sites", "8 sites", "4 on thin links"]
+    lines = [columns, ["---"] * len(columns)]
     for config in CONFIGS:
-        cells = [cell(config, num_sites) for num_sites in (2, 4, 8)]
-        if any(cells):
-            lines.append([str(config), *cells])
+        for divides in (True, False):
+            cells = [cell(config, num_sites, divides) for num_sites in (2, 4, 8)]
+            cells.append(cell(config, 4, divides, is_thin=True))
+            names = [f"{config.task}, {best_rate(config):g}", "batch"] if divides else ["", "steps"]
+            lines.append([*names, *cells])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -199,17 +158,20 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--table", action="store_true", help="only print the stored results")
-    parser.add_argument("--only", default="", help="a pattern for runs, such as 'LoRA.*4 sites'")
+    parser.add_argument("--only", default="", help="a pattern for the models, such as LoRA")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    for run in () if arguments.table else planned():
-        if re.search(arguments.only, str(run)) and str(run) not in stored():
-            line = json.dumps({"run": str(run)} | result_of(run))
-            print(line, flush=True)
-            with RESULTS.open("a") as file:
-                file.write(line + "\n")
-            gc.collect()  # a simulated world refers to itself, and holds gigabytes
-    print(table())
+    configs = [config for config in CONFIGS if re.search(arguments.only, config.task)]
+    for config in () if arguments.table else configs:
+        for run in planned(config):
+            if str(run) not in stored():
+                line = json.dumps({"run": str(run)} | result_of(run))
+                print(line, flush=True)
+                with RESULTS.open("a") as file:
+                    file.write(line + "\n")
+                gc.collect()  # a simulated world refers to itself, and holds gigabytes
+    if configs == list(CONFIGS):
+        print(table())
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 """Fine-tunes of real pretrained models, with the defaults of Hugging Face's Trainer: AdamW without
-weight decay, clipping at 1, and a rate that falls linearly, without a warm-up.
+weight decay, clipping at 1, and a rate that falls linearly. A tenth of the steps are a warm-up.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from finetuning.texts import Texts, load_texts
 from own_data import tasks
 from own_data.tasks import PER_KIND, Task, definitions
 
-CONTEXT = 64
-HELD_OUT_WINDOWS = 12
+CONTEXT = 32
+HELD_OUT_WINDOWS = 64
 """For each of the four kinds of text."""
 
 
@@ -39,13 +39,13 @@ class FineTune(Task):
         return [AdamW(trained, self.rate_peak, weight_decay=0, fused=True)]
 
     def rate(self, progress: float) -> float:
-        return 1 - progress
+        return min(10 * progress, (1 - progress) / 0.9)
 
 
 class LanguageModel(FineTune):
     """Learns Python's manual and library. The score is the held-out loss."""
 
-    batch_size, digits = 2, 3
+    batch_size, digits = 8, 3
 
     def __init__(self, base: nn.Module, texts: Texts):
         self.base, self.windows = base, torch.cat(list(texts.train.values()))
@@ -81,7 +81,7 @@ class WholeModel(LanguageModel):
 class Lora(LanguageModel):
     """LoRA of rank 8 in all blocks of distilgpt2. The adapters start the same with every seed."""
 
-    name, batch_size = "distilgpt2, LoRA", 1
+    name = "distilgpt2, LoRA"
 
     def __init__(self) -> None:
         super().__init__(*load(Run("together", rank=8, context=CONTEXT)))
@@ -89,10 +89,10 @@ class Lora(LanguageModel):
 
 class Encoder(FineTune):
     """All of MiniLM, with a new head, tells eight kinds of nouns by their definitions. The score is
-    the held-out accuracy. Tokens that never occur are removed from the embedding, to save time.
+    the held-out loss. Tokens that never occur are removed from the embedding, to save time.
     """
 
-    name, batch_size, digits = "MiniLM classifier", 8, 1
+    name, batch_size, digits = "MiniLM classifier", 32, 3
     SOURCE = "sentence-transformers/all-MiniLM-L6-v2"
 
     def __init__(self) -> None:
@@ -122,9 +122,7 @@ class Encoder(FineTune):
         return loss
 
     def score(self, model: Any) -> float:
-        rows = self.held_out
-        guesses = model(self.ids[rows], self.mask[rows]).logits.argmax(1)
-        return 100 * float((guesses == self.labels[rows]).float().mean())
+        return float(self.loss(model, self.held_out))
 
 
 class Roberta(Encoder):

@@ -160,7 +160,7 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
         "missing": status.get("missing", []),
         "merging": str(status.get("merging", "")),
         "counting": str(status.get("counting", "")),
-        "rate_factor": float(status.get("rate_factor", 1)),
+        "changes": list(status.get("changes", ())),
         "seen": status.get("seen", {}),
         **{key: status.get(key, 0) for key in ("trained", "merged", "budget")},
         **{key: status.get(key, 0) for key in ("registered", "live", "busy", "away")},

@@ -15,13 +15,15 @@ as the same data. Only trusted learners count, each with its latest plan.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from typing import Any, NamedTuple, TypeVar
 
 from atoll.core.arithmetic import total
 from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET
 
+T = TypeVar("T")
 NO_LENGTH = Reason(
     "no_length",
     "this run takes its length from a trainer's config, but this training loop doesn't tell "
@@ -39,7 +41,7 @@ class SitePlan:
     """What a site would do on its own, according to its config. 0 means unknown, or none."""
 
     steps: int = 0
-    """How many optimizer steps it would take."""
+    """How many of this site's optimizer steps that is. See `division`."""
     epochs: float = 0.0
     """How many passes over its data that is, if the config gives the length that way."""
     rows: int = 0
@@ -55,8 +57,21 @@ class SitePlan:
     """Rows per step; 0 if the run can't choose which rows its loader reads (`syncer/leases.py`)."""
     step_size: int = 0
     """How much data a step reads in all processes together: rows, or tokens if it counts those."""
+    division: int = 1
+    """b: this many of its steps make one step of the config, whose accumulation was divided."""
     ends_itself: bool = False
-    """Whether its loop has to get to its own end, because a script's last lines follow it."""
+    """Whether it goes through its whole loop (`syncer/loops.py`). Then `steps` is an estimate."""
+    batch_rows: int = 0
+    """The rows in each batch of such a loop, if it can train on slices of at least `least_rows`."""
+    least_rows: int = 0
+    is_stream: bool = False
+    """This and the remaining fields are only shown to people (`changes.py`)."""
+    ceiling: float = 0.0
+    """The highest learning rate to which the run's factor may lift this one."""
+    why_whole: str = ""
+    """Why its batch isn't divided."""
+    files: str = ""
+    """What is special about the files that it writes."""
 
     def to_record(self) -> dict[str, str]:
         """The fields for the log."""
@@ -67,27 +82,52 @@ class SitePlan:
         """Read what `to_record` wrote, if anything."""
         if "plan_steps" not in record:
             return None
-        return cls(
-            steps=int(record["plan_steps"]),
-            epochs=float(record["plan_epochs"]),
-            rows=int(record["plan_rows"]),
-            data=record["plan_data"],
-            learning_rate=float(record["plan_learning_rate"]),
-            clipping=float(record["plan_clipping"]),
-            is_rl=record.get("plan_is_rl") == "True",  # older logs don't have these
-            step_rows=int(record.get("plan_step_rows", 0)),
-            step_size=int(record.get("plan_step_size", 0)),
-            ends_itself=record.get("plan_ends_itself") == "True",
-        )
+        values: dict[str, Any] = {}
+        for field in fields(cls):
+            text = record.get(f"plan_{field.name}", str(field.default))  # older logs lack some
+            kind: Any = type(field.default)
+            values[field.name] = text == "True" if kind is bool else kind(text)
+        return cls(**values)
 
     def settings(self) -> dict[str, str]:
         """What should be the same at all sites, in words."""
-        length = f"{self.epochs:g} epochs" if self.epochs else f"{self.steps:,} steps"
+        steps = self.steps // self.division
+        length = f"{self.epochs:g} epochs" if self.epochs else f"{steps:,} steps"
         return {
             "the length": length if self.steps else "unlimited",
             "the learning rate": f"{self.learning_rate:g}",
             "gradient clipping": f"{self.clipping:g}" if self.clipping else "off",
         }
+
+
+def division_of(accumulation: int, num_sites: int) -> int:
+    """b: the largest divisor of a config's accumulation that doesn't exceed the number of sites."""
+    return max(b for b in range(1, num_sites + 1) if accumulation % b == 0)
+
+
+class Slice(NamedTuple):
+    """A site's part of every batch, from 0 to 1."""
+
+    start: float = 0.0
+    stop: float = 1.0
+
+    @property
+    def size(self) -> float:
+        """Its share of a batch."""
+        return self.stop - self.start
+
+    def of(self, batch: Sequence[T], least_rows: int) -> Sequence[T]:
+        """Its rows. An even batch has even slices, because mixup pairs its rows."""
+        num_pairs = len(batch) // 2
+        start = 2 * round(self.start * num_pairs)
+        stop = len(batch) if self.stop == 1 else 2 * round(self.stop * num_pairs)
+        if stop - start < least_rows:  # the short last batch of an epoch
+            start = max(0, min(start, len(batch) - least_rows))
+            stop = start + least_rows
+        return batch[start:stop]
+
+
+WHOLE = Slice()
 
 
 def length_of(plans: Iterable[SitePlan], size_of: Callable[[SitePlan], int]) -> int:

@@ -5,13 +5,26 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 FINE_TUNE, NEW_MODEL, UNCHECKED, REWARDS = "fine_tune", "new_model", "unchecked", "rewards"
 """What a learner says about its training when it joins. Older learners say nothing."""
 NOT_NEW = (FINE_TUNE, UNCHECKED, REWARDS)
+NO_LIMIT = 1e18
+RATE = "learning_rate"
+"""The figure in which a loop reports its schedule's rate."""
 
-FACTOR_PER_SITE = 0.7
-"""1 minus a fine-tune's outer momentum, which carries the model the rest of the way."""
-SCALED = (
-    "the learning rate is now {factor:g} times the config's, because the sites divide the run's "
-    "steps ([run] rate_factor). The trainer's own logs still show the config's rate"
-)
+
+class Scaling(NamedTuple):
+    """What a site does to its optimizer's settings during each step."""
+
+    rate_factor: float = 1.0
+    momentum_power: float = 1.0
+    """Adam's beta1 is raised to this power."""
+    rate_limit: float = NO_LIMIT
+    """Its schedule's rate counts as at most this (`syncer/loops.py`)."""
+
+
+def scaled_rate(rate: float, factor: float, ceiling: float) -> float:
+    """The rate of a step. The factor may lower any rate, but lifts none above the ceiling."""
+    return min(rate * factor, max(rate, ceiling))

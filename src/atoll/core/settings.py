@@ -230,6 +230,8 @@ class RunSettings:
     """Whether the model is new or pretrained when the run starts, see `tensors/start.py`."""
     rate_factor: float | Literal["auto"] = "auto"
     """What the sites multiply their learning rate by, see `syncer/scaling.py`. 1 turns that off."""
+    divide_batch: bool = True
+    """Whether each site trains on a part of the config's batch. If not, it gets all of it."""
     done_before: float = 0.0
     """How much of its length the run had done whose model this one continues. `atoll up` sets it.
     With 1, that run was complete, and this one has its whole length."""

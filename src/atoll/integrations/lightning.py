@@ -19,19 +19,25 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from atoll.core.plans import SitePlan
+from atoll.integrations.auto import own_files
 from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
 from atoll.integrations.trainers import (
+    IS_OFFLOADED,
+    Division,
     check_invite,
     clipping_of,
     close_with_merged_model,
+    division_in,
     figures_of_run,
     fingerprint,
+    is_stream,
     leave_if_told,
     step_of_run,
     with_default_checkpoint,
 )
 from atoll.learner import Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import num_tokens
+from atoll.learner.join import terms_before_joining
 from atoll.protocol.invite import Invite
 
 # Lightning has two names, and refuses a callback made for the other one.
@@ -52,7 +58,7 @@ class AtollCallback(Callback):
     def __init__(
         self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
     ):
-        self._join = partial(join, invite=check_invite(invite), name=name)
+        self._invite, self._name = check_invite(invite), name
         self._options = options or SiteOptions()
         self._pause = ExitStack()
         self._changes = ExitStack()
@@ -67,9 +73,21 @@ class AtollCallback(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
         options = with_default_checkpoint(trainer.default_root_dir, self._options)
-        plan = _plan_of(trainer)
-        self._own_steps, self._own_epochs = plan.steps, max(0, trainer.max_epochs or 0)
-        self.learner = self._join(pl_module, trainer.optimizers, options=options, plan=plan)
+        self._own_steps, self._own_epochs = _steps_of(trainer), max(0, trainer.max_epochs or 0)
+        terms = terms_before_joining(self._invite, self._name, options)
+        accumulation = trainer.accumulate_grad_batches
+        division = division_in(terms, accumulation, _obstacle_in(trainer))
+        self._changes.callback(setattr, trainer, "accumulate_grad_batches", accumulation)
+        trainer.accumulate_grad_batches //= division.b
+        plan = _plan_of(trainer, self._own_steps, division)
+        self.learner = join(
+            pl_module,
+            trainer.optimizers,
+            invite=self._invite,
+            name=self._name,
+            options=options,
+            plan=plan,
+        )
         for logger in trainer.loggers:
             logger.log_metrics = partial(self._log, partial(type(logger).log_metrics, logger))
         if self._own_steps or self.learner.run_steps:
@@ -105,9 +123,13 @@ class AtollCallback(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
         loader, batches_per_step = trainer.train_dataloader, trainer.accumulate_grad_batches
-        if isinstance(loader, DataLoader) and divide_rows(loader, self.learner, batches_per_step):
-            self._changes.callback(restore_sampler, loader)
-            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # its workers have begun to read
+        if isinstance(loader, DataLoader):
+            has_leases = divide_rows(loader, self.learner, batches_per_step)
+            if has_leases:
+                self._changes.callback(restore_sampler, loader)
+            if has_leases or is_stream(loader):
+                loader._iterator = None  # noqa: SLF001  # persistent workers have the old stream
+                iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # they have begun to read
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             lr_by_progress(config.scheduler, self._own_steps if by_step else self._own_epochs)
@@ -178,17 +200,35 @@ class AtollCallback(Callback):
         close_with_merged_model(self.learner, self._pause)
 
 
-def _plan_of(trainer: Trainer) -> SitePlan:
-    """What the config says. Lightning has to create the data loaders to count their batches."""
+def _steps_of(trainer: Trainer) -> int:
+    """The config's length, or 0. Lightning creates the data loaders to count their batches."""
     steps = trainer.estimated_stepping_batches
-    steps = int(steps) if 0 < steps < math.inf else 0
-    epochs = 0.0 if steps in (0, trainer.max_steps) else float(trainer.max_epochs)
+    return int(steps) if 0 < steps < math.inf else 0
+
+
+def _obstacle_in(trainer: Trainer) -> str:
+    """Why this trainer's accumulation has to stay as it is; empty if it needn't."""
+    strategy = trainer.strategy
+    if type(strategy).__name__ == "DeepSpeedStrategy":
+        return "DeepSpeed keeps its own accumulation under Lightning"
+    is_on_host = all(parameter.is_cpu for parameter in trainer.lightning_module.parameters())
+    return IS_OFFLOADED if is_on_host and strategy.root_device.type != "cpu" else ""
+
+
+def _plan_of(trainer: Trainer, config_steps: int, division: Division) -> SitePlan:
+    """What the config says, once its accumulation is divided."""
+    steps, epochs = config_steps * division.b, 0.0
+    if config_steps not in (0, trainer.max_steps):
+        epochs = float(trainer.max_epochs)
+        steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+        steps *= trainer.max_epochs
     num_rows, digest = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
     step_rows = step_rows_of(trainer.train_dataloader, trainer.accumulate_grad_batches)
-    batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 0
+    batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 1
     step_size = step_rows or batch_size * trainer.accumulate_grad_batches * trainer.world_size
     if trainer.reload_dataloaders_every_n_epochs:  # the next epoch may have other data
         step_rows = 0
+    reads_stream = is_stream(trainer.train_dataloader)
     # They have begun to read, in the same order as at every other site. Have them made again.
     trainer.fit_loop._combined_loader = None  # noqa: SLF001
     rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
@@ -202,6 +242,10 @@ def _plan_of(trainer: Trainer) -> SitePlan:
         clipping=clipping,
         step_rows=step_rows,
         step_size=step_size,
+        division=division.b,
+        why_whole=division.why_whole,
+        is_stream=reads_stream,
+        files=own_files.remarks(),
     )
 
 

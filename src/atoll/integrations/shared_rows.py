@@ -13,14 +13,14 @@ each site shuffles by itself (`trainers.shuffle_per_learner`).
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterator
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler
 
-from atoll.integrations.trainers import shuffle_per_learner
+from atoll.integrations.shared_stream import divide_stream
+from atoll.integrations.trainers import is_stream, shuffle_per_learner
 from atoll.learner.data.batches import Batches, DataGroup
 from atoll.learner.learner import Learner
 
@@ -28,8 +28,6 @@ RESERVE_STEPS = 4
 """With several processes, a lease takes about this many steps to arrive."""
 PLAIN_SAMPLERS = ("RandomSampler", "SeedableRandomSampler")
 """Those of torch and accelerate. Other subclasses may choose their rows in any way."""
-
-log = logging.getLogger("atoll.learner")
 
 
 class LeasedSampler(Sampler[int]):
@@ -60,6 +58,9 @@ def divide_rows(loader: DataLoader[Any], learner: Learner, batches_per_step: int
     """Make the loader read leases if the run has any for it, and otherwise shuffle by itself.
     Returns whether it reads leases.
     """
+    if is_stream(loader):
+        divide_stream(loader, *learner.stream_seat)
+        return False
     reader = None
     batch_rows = step_rows_of(loader, 1)
     if batch_rows:
@@ -71,7 +72,6 @@ def divide_rows(loader: DataLoader[Any], learner: Learner, batches_per_step: int
         return False
     batcher = _batcher_of(loader)
     batcher.sampler = LeasedSampler(batcher.sampler, reader, batcher.batch_size)
-    log.info("%s: each epoch is divided with any other site that has this data set", learner.name)
     return True
 
 

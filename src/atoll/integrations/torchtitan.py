@@ -6,31 +6,25 @@ end follow the run, and it validates and saves the merged model.
 
 from __future__ import annotations
 
-import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any
-from zlib import crc32
 
 import torch.distributed as dist
 
 from atoll.core.plans import SitePlan
-from atoll.integrations.trainers import clipping_of, figures_of_run, leave_if_told, step_of_run
-from atoll.learner import JoinError, Learner, join, lr_by_progress
-
-log = logging.getLogger("atoll.learner")
-
-
-def shuffle_per_site(config: Any, name: str) -> None:
-    """Give the site its own order of the data. It never changes: checkpoints rely on it."""
-    if getattr(config.dataloader, "shuffle", False):
-        config.dataloader.seed = crc32(f"{config.dataloader.seed}/{name}".encode()) >> 1
-    else:
-        log.warning(
-            "the data isn't shuffled, so sites with the same data train on the same batches: set "
-            "shuffle=True in the dataloader's config, or give each site its own data"
-        )
+from atoll.integrations.trainers import (
+    IS_OFFLOADED,
+    clipping_of,
+    division_in,
+    figures_of_run,
+    leave_if_told,
+    step_of_run,
+)
+from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
+from atoll.learner.join import terms_before_joining
 
 
 def continue_curve(logger: Any, curve: str) -> None:
@@ -61,6 +55,7 @@ class TitanLearner:
             (self._engine, "load_checkpoint", self._load_and_join),
             (self._engine, "optim_step", self._step),
             (self._engine, "save_checkpoint", self._save),
+            (trainer, "microbatch_generator", self._own_batches),
             (trainer, "should_continue_training", self._should_continue),
             (getattr(trainer, "validator", None), "validate", self._validate),
             (metrics, "log", self._show_loss),
@@ -77,16 +72,34 @@ class TitanLearner:
             raise JoinError("pipeline parallelism isn't supported: use data or tensor parallelism")
         optimizers = list(engine.optim.optimizers)
         rate = float(optimizers[0].defaults["lr"])
+        terms = terms_before_joining("", "", SiteOptions())
+        obstacle = IS_OFFLOADED if config.training.enable_cpu_offload else ""
+        division = division_in(terms, self._trainer.gradient_accumulation_steps, obstacle)
+        self._trainer.gradient_accumulation_steps //= division.b
         plan = SitePlan(
-            config.training.steps,
+            config.training.steps * division.b,
             learning_rate=rate,
             clipping=clipping_of(config.optim.max_norm),
             step_size=self._step_tokens(),
+            division=division.b,
+            why_whole=division.why_whole,
+            is_stream=True,
         )
         self.learner = join(engine.model_parts[0], optimizers, plan=plan)
         for scheduler in engine.optim.lr_schedulers:
             lr_by_progress(scheduler, config.training.steps)
         return is_loaded
+
+    def _own_batches(self, own: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
+        """All sites read the data in the same order, and each takes its own micro-batches."""
+        seat, num_seats = self.learner.stream_seat
+
+        def every_nth(batches: Iterator[Any]) -> Iterator[Any]:
+            # Whole turns, so that a checkpoint of the loader is at the beginning of one.
+            while len(turn := list(islice(batches, num_seats))) == num_seats:
+                yield turn[seat]
+
+        return own(every_nth(iter(loader)))
 
     def _step_tokens(self) -> int:
         """The tokens of one step, in all processes together."""

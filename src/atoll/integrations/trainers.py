@@ -12,14 +12,17 @@ from dataclasses import replace
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from atoll.core.plans import division_of
 from atoll.learner.join import SiteOptions
 from atoll.learner.learner import Learner
+from atoll.learner.run_terms import RunTerms
+from atoll.learner.scaled_steps import has_rl_package
 from atoll.protocol import site
 from atoll.protocol.invite import Invite, read_invite
 
@@ -28,6 +31,9 @@ UNREADABLE = (
     "can't tell whether the sites have the same data (%s). Each reads all of its rows in its own "
     "order, and the run is as long as one site's config. If their data differs, set --steps"
 )
+IS_RL = "it seems to learn by reinforcement"
+IS_OFFLOADED = "its optimizer is offloaded, so more steps would cost much time"
+NO_DIVISOR = "its gradient accumulation of {} can't be divided among the sites"
 log = logging.getLogger("atoll.learner")
 
 
@@ -49,6 +55,23 @@ def with_default_checkpoint(folder: str, options: SiteOptions) -> SiteOptions:
     if options.checkpoint or os.environ.get(site.CHECKPOINT) or "://" in folder:  # not a local disk
         return options
     return replace(options, checkpoint=Path(folder, "_atoll"))
+
+
+class Division(NamedTuple):
+    """By how much a site divides its config's accumulation; if it doesn't, perhaps why."""
+
+    b: int = 1
+    why_whole: str = ""
+
+
+def division_in(terms: RunTerms, accumulation: int, obstacle: str = "") -> Division:
+    """How to divide a trainer's batch. `obstacle` is the trainer's own reason not to, if any."""
+    if not terms.divide_batch or terms.protocol.M == 1:
+        return Division()
+    if obstacle or has_rl_package():
+        return Division(1, obstacle or IS_RL)
+    b = division_of(accumulation, terms.protocol.M)
+    return Division(b, NO_DIVISOR.format(accumulation) if b == 1 else "")
 
 
 def leave_if_told(learner: Learner) -> None:
@@ -149,38 +172,46 @@ def _bytes_of(row: object) -> Iterator[bytes]:
 
 
 def shuffle_per_learner(loader: DataLoader[Any], seed: int) -> None:
-    """Make a loader shuffle differently in each learner, or warn if that is impossible.
+    """Make a loader shuffle differently in each learner, or warn if that is impossible."""
+    if is_stream(loader):
+        log.warning(
+            "the training data is a stream, and every site reads it in the same order: shuffle "
+            "it differently at each site, for example with dataset.shuffle(seed=...)"
+        )
+    elif not reseed_samplers(loader, seed):
+        log.warning(
+            "with %s, every site gets the same items in the same order: shuffle the training "
+            "data, or give each site its own part",
+            type([loader, *_samplers_in(loader)][-1]).__name__,
+        )
+
+
+def is_stream(loader: object) -> bool:
+    """Whether a loader's rows can only be read one after another."""
+    return isinstance(getattr(loader, "dataset", None), IterableDataset)
+
+
+def reseed_samplers(loader: DataLoader[Any], seed: int) -> bool:
+    """Seed a loader's samplers. Returns whether any of them shuffles.
 
     Most samplers use torch's global RNG, which `join` has seeded. But some have their own seed or
     generator, which is the same at every site. These include the samplers in accelerate and TRL,
     and distributed samplers. Samplers may also wrap each other.
     """
-    if isinstance(loader.dataset, IterableDataset):
-        log.warning(
-            "the training data is a stream, and every site reads it in the same order: shuffle "
-            "it differently at each site, for example with dataset.shuffle(seed=...)"
-        )
-        return
-    is_own = False
-    samplers = _samplers_in(loader)
-    for sampler in samplers:
+    shuffles = False
+    for sampler in _samplers_in(loader):
         if not getattr(sampler, "shuffle", True):
             continue
         for name in ("initial_seed", "seed"):
             if isinstance(getattr(sampler, name, ""), int | None):
                 setattr(sampler, name, seed % 2**32)  # NumPy's limit
-                is_own = True
+                shuffles = True
         generator = getattr(sampler, "generator", "")
         if isinstance(generator, torch.Generator | None):
-            is_own = True
+            shuffles = True
             if generator is not None:
                 generator.manual_seed(seed)
-    if not is_own:
-        log.warning(
-            "with %s, every site gets the same items in the same order: shuffle the training "
-            "data, or give each site its own part",
-            type(samplers[-1] if samplers else loader).__name__,
-        )
+    return shuffles
 
 
 def _samplers_in(outer: object) -> list[object]:

@@ -1,8 +1,8 @@
 """A callback that turns the Hugging Face `Trainer` into a learner.
 
 `Trainer` decides when to take a step, evaluate and save. The run decides when it ends. The callback
-tells the run what the config says, divides the data with the other sites, and makes the
-learning rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
+tells the run what the config says, divides the batch and the data with the other sites, and makes
+the learning rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
 merged model, so early stopping and `load_best_model_at_end` are also based on the merged model.
 
 `state.global_step` stays the count of this site's own steps, because resuming depends on it.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -27,19 +28,27 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from atoll.core.plans import SitePlan
+from atoll.integrations.auto import own_files
 from atoll.integrations.shared_rows import divide_rows, step_rows_of
 from atoll.integrations.trainers import (
+    IS_OFFLOADED,
+    IS_RL,
+    Division,
     check_invite,
     clipping_of,
     close_with_merged_model,
+    division_in,
     figures_of_run,
     fingerprint,
+    is_stream,
     leave_if_told,
     step_of_run,
     with_default_checkpoint,
 )
 from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import Forwards
+from atoll.learner.island.zero import engine_of
+from atoll.learner.join import terms_before_joining
 from atoll.protocol.invite import Invite
 
 ENDLESS = 10**9
@@ -60,7 +69,7 @@ class AtollCallback(TrainerCallback):
     def __init__(
         self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
     ):
-        self._join = partial(join, invite=check_invite(invite), name=name)
+        self._invite, self._name = check_invite(invite), name
         self._options = options or SiteOptions()
         self._merged = ExitStack()
         """Holds the merged model in place, from the end of a step to the start of the next."""
@@ -68,8 +77,29 @@ class AtollCallback(TrainerCallback):
         """The Trainer, if it has made its scheduler itself, and so can make another."""
         self._own_steps = self._scheduled_steps = 0
         """The length in the config, and the one that the scheduler was made for."""
+        self._division = Division()
+        self._divided_steps = 0
+        """The config's length in steps with the divided batch."""
+        self._changes = ExitStack()
+        """Gives the Trainer's arguments their own accumulation back."""
         self._loss: Any = None
         _introduce_trainers()
+
+    def divide_batch(self, args: TrainingArguments, values_for: Callable[[Any], Any]) -> Any:
+        """Divide the accumulation, before the Trainer builds its loop with `values_for(args)`.
+
+        Returns those values. The last, `max_steps`, stays the config's, for the schedule.
+        """
+        self._changes.close()  # the Trainer tries again if it has run out of memory
+        config_steps, accumulation = values_for(args)[-1], args.gradient_accumulation_steps
+        terms = terms_before_joining(self._invite, self._name, self._options)
+        self._division = division_in(terms, accumulation, _obstacle_in(args))
+        self._changes.callback(setattr, args, "gradient_accumulation_steps", accumulation)
+        args.gradient_accumulation_steps //= self._division.b
+        longer = copy(args)
+        longer.max_steps *= self._division.b if args.max_steps > 0 else 1
+        _, *values, self._divided_steps = values_for(longer)
+        return (ENDLESS, *values, config_steps)
 
     def meet(self, trainer: Trainer, loader: DataLoader[Any]) -> None:
         """Called before training: let the Trainer's loggers and progress bar see the run's step."""
@@ -125,22 +155,25 @@ class AtollCallback(TrainerCallback):
         options = with_default_checkpoint(args.output_dir, self._options)
         epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
         num_rows, digest = fingerprint(train_dataloader.dataset)
-        is_rl = hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
         step_rows = step_rows_of(train_dataloader, args.gradient_accumulation_steps)
         plan = SitePlan(
-            state.max_steps,
+            self._divided_steps,
             epochs,
             num_rows,
             digest,
             learning_rate=float(args.learning_rate),
             clipping=clipping_of(args.max_grad_norm),
-            is_rl=is_rl,
+            is_rl=_is_rl(args),
             step_rows=step_rows,
             step_size=args.train_batch_size * args.gradient_accumulation_steps * _replicas(args),
+            division=self._division.b,
+            why_whole=self._division.why_whole,
+            is_stream=is_stream(train_dataloader),
+            files=own_files.remarks(),
         )
-        self.learner = self._join(
-            model, optimizer, tokenizer=processing_class, options=options, plan=plan
-        )
+        joining = {"tokenizer": processing_class, "options": options, "plan": plan}
+        self.learner = join(model, optimizer, invite=self._invite, name=self._name, **joining)
+        _tell_deepspeed(model, args.gradient_accumulation_steps)
         self._forwards = Forwards(self.learner)
         self._forwards.watch(model)
         divide_rows(train_dataloader, self.learner, args.gradient_accumulation_steps)
@@ -212,6 +245,7 @@ class AtollCallback(TrainerCallback):
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
         close_with_merged_model(self.learner, self._merged, keep_current=bool(best))
+        self._changes.close()
         if best:
             text = "%s: loaded the best merged model, from %s"
             log.info(text, self.learner.name, best)
@@ -228,14 +262,39 @@ def _introduce_trainers() -> None:
 
     @wraps(own)
     def values(trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any) -> Any:
-        num_epochs, *rest = own(trainer, args, dataloader, *more, **options)
+        def values_for(arguments: Any) -> Any:
+            return own(trainer, arguments, dataloader, *more, **options)
+
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, AtollCallback):
                 callback.meet(trainer, dataloader)
-                num_epochs = ENDLESS
-        return (num_epochs, *rest)
+                return callback.divide_batch(args, values_for)
+        return values_for(args)
 
     Trainer.set_initial_training_values = values
+
+
+def _is_rl(args: TrainingArguments) -> bool:
+    return hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
+
+
+def _obstacle_in(args: TrainingArguments) -> str:
+    """Why this config's accumulation has to stay as it is; empty if it needn't."""
+    if _is_rl(args):  # GRPO generates once for all the batches of a step
+        return IS_RL
+    zero = getattr(getattr(args, "deepspeed_plugin", None), "deepspeed_config", {})
+    device = zero.get("zero_optimization", {}).get("offload_optimizer", {}).get("device")
+    fsdp = getattr(args, "fsdp_plugin_args", None) or {}
+    is_fsdp_offloaded = fsdp.get("cpu_offload") or os.environ.get("FSDP_OFFLOAD_PARAMS") == "true"
+    return IS_OFFLOADED if device in ("cpu", "nvme") or is_fsdp_offloaded else ""
+
+
+def _tell_deepspeed(model: nn.Module, accumulation: int) -> None:
+    """An engine has a copy of the accumulation, from the config."""
+    engine = engine_of(model.parameters())
+    if engine is not None:
+        one_batch = engine.train_batch_size() // engine.gradient_accumulation_steps()
+        engine.set_train_batch_size(one_batch * accumulation)
 
 
 def _replicas(args: TrainingArguments) -> int:

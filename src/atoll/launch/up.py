@@ -24,6 +24,7 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.core.changes import HEADING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
@@ -562,8 +563,10 @@ class Launch:
         known = self.progress.status.get("learners", {})
         processes = {name: site["process"] for name, site in known.items()}
         reached_s = dict.fromkeys(new, time.monotonic())
+        changes: list[str] = []
         while new and (self.continues or not self.has_ended):
             answered = self._poll(1, starting=new)
+            changes = self.progress.status.get("changes") or changes  # a short run may be over
             if not self.states[SYNCER].is_active and not self.has_ended:
                 raise self._failure(SYNCER)
             for name in list(new):
@@ -590,6 +593,8 @@ class Launch:
             yield self.progress
             time.sleep(POLL_S)
         self.progress.last_lines.clear()
+        if changes:
+            self.say("run", f"has begun. This is {HEADING}:", "\n".join(map(printable, changes)))
 
     def _has_site_left(self) -> bool:
         sites = [state for name, state in self.states.items() if name != SYNCER]

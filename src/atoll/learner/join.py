@@ -55,7 +55,7 @@ from atoll.learner.optimizer_start import has_state, optimizer_start
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
-from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceiling
+from atoll.learner.scaled_steps import ScaledSteps, has_ceiling, kind_of_training, rate_ceiling
 from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
@@ -144,9 +144,7 @@ def join(
     """
     _show_log()
     site.tell("joining")
-    invite, name = invite or os.environ.get(site.INVITE, ""), name or os.environ.get(site.NAME, "")
-    if not invite:
-        raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
+    invite, name = _invite_or_default(invite), name or os.environ.get(site.NAME, "")
     options = _with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
@@ -168,6 +166,10 @@ def join(
     claims = {(run.run_id, name), *addresses_of(local.merged().values())}
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
+    ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
+    groups = [group for inner in local.optimizers for group in inner.param_groups]
+    if plan is not None and ceiling < inf and any(map(has_ceiling, groups)):
+        plan = replace(plan, ceiling=ceiling)
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model
     # With `params`, or with ZeRO, what is merged aren't the model's own parameters.
@@ -176,10 +178,9 @@ def join(
     access.installing = spots.installing
     checks = LoopChecks(name, copies, spots, OptimizerWatch(local.optimizers), local.frozen())
     data_group = _data_group(ranks, options.same_data)
-    who = Membership(name, run.name, run.terms, options.leave_s, data_group)
-    ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
+    who = Membership(name, run.name, run.terms, options.leave_s, data_group, plan or SitePlan())
     scaled = [
-        ScaledSteps(inner, lambda: processes.channel.progress.rate_factor, ceiling)
+        ScaledSteps(inner, lambda: processes.channel.progress.scaling, ceiling)
         for inner in local.optimizers
     ]
     hooks = _hook_optimizers(local.optimizers, processes, spots, scaled)
@@ -213,6 +214,32 @@ def join(
         raise
     set_current(learner)
     return learner
+
+
+@short_traceback
+def terms_before_joining(invite: str | Path | Invite, name: str, options: SiteOptions) -> RunTerms:
+    """The run's settings, for a trainer that needs them to build its loop. All of a site's
+    processes call this. Raises JoinError.
+    """
+    _show_log()
+    invite, name = _invite_or_default(invite), name or os.environ.get(site.NAME, "")
+    ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
+
+    def ask() -> object:
+        if not ranks.is_first:
+            return None
+        endpoint = endpoint_to(invite, options, name or _host_name())
+        with _contact(endpoint, time.monotonic() + options.join_s) as syncer:
+            return msgspec.to_builtins(syncer.terms())
+
+    return msgspec.convert(ranks.exchange(ranks.agreed(ask))[0], RunTerms)
+
+
+def _invite_or_default(invite: str | Path | Invite) -> str | Path | Invite:
+    invite = invite or os.environ.get(site.INVITE, "")
+    if not invite:
+        raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
+    return invite
 
 
 def _hook_optimizers(

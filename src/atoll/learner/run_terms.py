@@ -151,6 +151,8 @@ class DataTerms:
 
     dataset_items: Count = 0
     num_streams: Count = 0
+    is_unlike: bool = False
+    """Whether the run file says that their own data differs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +182,8 @@ class RunTerms:
     """Above 0 if version 0 is the model of an earlier run. See `RunSettings`."""
     is_factor_fixed: bool = False
     """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
+    divide_batch: bool = False
+    """See `RunSettings`. An older syncer doesn't know of divided batches."""
 
     def for_model(self, numel: int) -> RunTerms:
         """With the P for a model of this size, unless the run's layout has settled that."""

@@ -2,8 +2,8 @@
 
 A fine-tune's sites multiply their learning rate by the run's factor (`core/syncer/scaling.py`).
 They also shorten Adam's momentum, so that it spans the same share of the run as on one machine:
-with four sites, a beta1 of 0.9 becomes 0.9 ** 4 = 0.66. And an optimizer that has lost its state
-warms up again.
+with four sites and whole batches, a beta1 of 0.9 becomes 0.9 ** 4 = 0.66. And an optimizer that has
+lost its state warms up again.
 
 **The ceiling.** A rate that is already high can't be multiplied: MiniLM stops learning at 1.7e-3.
 Adam changes every weight by about the rate, so a layer's output changes with the rate times its
@@ -19,7 +19,6 @@ ever see what the config says.
 
 from __future__ import annotations
 
-import logging
 import math
 import re
 import sys
@@ -32,7 +31,15 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from atoll.core.plans import SitePlan
-from atoll.core.scaling import FACTOR_PER_SITE, FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.core.scaling import (
+    FINE_TUNE,
+    NEW_MODEL,
+    NO_LIMIT,
+    REWARDS,
+    UNCHECKED,
+    Scaling,
+    scaled_rate,
+)
 from atoll.tensors.layout import Layout
 from atoll.tensors.settings import Start
 
@@ -45,21 +52,23 @@ CEILING_TIMES_WIDTH = 0.12
 ADAPTER_TIMES = 10
 """An adapter takes about this many times the rate of the matrix that it stands for."""
 RL_PACKAGES = ("gym", "gymnasium", "openrlhf", "torchrl", "verl")
-AT_CEILING = "the factor won't lift the learning rate above %.2g, which is high for this model"
-
-log = logging.getLogger("atoll.learner")
 
 
 def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: SitePlan | None) -> str:
     """What to tell the syncer, which only scales what has been measured."""
     if start == "new":
         return NEW_MODEL
-    if (plan and plan.is_rl) or any(package in sys.modules for package in RL_PACKAGES):
+    if (plan and plan.is_rl) or has_rl_package():
         return REWARDS
     names = [getattr(optimizer, "inner_name", type(optimizer).__name__) for optimizer in optimizers]
     if len(names) == 2 and "Muon" in names:  # it leaves all but the matrices to a second optimizer
         names.remove("Muon")
     return FINE_TUNE if len(names) == 1 and CHECKED.fullmatch(names[0]) else UNCHECKED
+
+
+def has_rl_package() -> bool:
+    """Whether this process seems to learn by reinforcement."""
+    return any(package in sys.modules for package in RL_PACKAGES)
 
 
 def rate_ceiling(layout: Layout) -> float:
@@ -75,28 +84,33 @@ def rate_ceiling(layout: Layout) -> float:
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
 
 
-def _has_ceiling(group: dict[str, Any]) -> bool:
+def rate_of(optimizer: Optimizer) -> float:
+    """The highest rate that its schedule has set. Reading a tensor would wait for the GPU."""
+    rates = [group.get("lr") for group in optimizer.param_groups]
+    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+
+
+def has_ceiling(group: dict[str, Any]) -> bool:
     """Adam's and Muon's steps follow the rate alone. SGD's also depend on the gradient's size."""
     return "betas" in group or "ns_steps" in group
 
 
 def _scaled(rate: Any, factor: float, ceiling: float) -> Any:
     if isinstance(rate, torch.Tensor):  # comparing it would wait for the GPU
-        return torch.maximum(rate, (rate * factor).clamp(max=ceiling))
-    return max(rate, min(rate * factor, ceiling))
+        return torch.minimum(rate * factor, rate.clamp(min=ceiling))
+    return scaled_rate(rate, factor, ceiling)
 
 
 class ScaledSteps:
-    """Scales the steps of one optimizer by `factor()`."""
+    """Scales the steps of one optimizer as `scaling()` says."""
 
     def __init__(
-        self, optimizer: Optimizer, factor: Callable[[], float], ceiling: float = math.inf
+        self, optimizer: Optimizer, scaling: Callable[[], Scaling], ceiling: float = math.inf
     ):
-        self._optimizer, self._factor, self._ceiling = optimizer, factor, ceiling
+        self._optimizer, self._scaling, self._ceiling = optimizer, scaling, ceiling
         self._own_settings: list[tuple[dict[str, Any], str, Any]] = []
         """Each group, key and value that has to be put back."""
         self._warm_steps = REWARM_STEPS
-        self._has_told = False
 
     def hook(self) -> list[RemovableHandle]:
         """Begin to scale. Removing the hooks ends that."""
@@ -137,25 +151,19 @@ class ScaledSteps:
 
     def _scale(self) -> None:
         self._put_back()  # in case the last step raised
-        factor, warmth = self._factor(), self._warm_steps / REWARM_STEPS
-        if factor == warmth == 1:
+        factor, power, limit = self._scaling()
+        warmth = self._warm_steps / REWARM_STEPS
+        if limit < NO_LIMIT and rate_of(self._optimizer) > limit:
+            warmth *= limit / rate_of(self._optimizer)
+        if factor == power == warmth == 1:
             return
-        self._tell_of_ceiling(factor)
         for group in self._optimizer.param_groups:
             if group.get("lr") is not None:
-                ceiling = self._ceiling if _has_ceiling(group) else math.inf
+                ceiling = self._ceiling if has_ceiling(group) else math.inf
                 self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * warmth)
-            if "betas" in group and factor > 1:
+            if "betas" in group and power > 1:
                 beta1, *others = group["betas"]
-                self._change(group, "betas", (beta1 ** (factor / FACTOR_PER_SITE), *others))
-
-    def _tell_of_ceiling(self, factor: float) -> None:
-        group = self._optimizer.param_groups[0]
-        if self._has_told or factor == 1 or not _has_ceiling(group):
-            return
-        if isinstance(group["lr"], float) and group["lr"] * factor > self._ceiling:
-            self._has_told = True
-            log.info(AT_CEILING, self._ceiling)
+                self._change(group, "betas", (beta1**power, *others))
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._own_settings.append((group, key, group[key]))

@@ -18,6 +18,9 @@ that the second step, an ordinary one, moves it by 0.01:
 
 A value only votes if the install moved it much further than a step does. Otherwise honest training
 could have taken it back. None of this waits for a GPU: the votes are read at a later step.
+
+**Only steps are work.** A script may copy its EMA into the model after its loop. The learner asks
+before it sends its last work, and a few values from the last step tell.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ COMPARE_EVERY = 64
 REST_STEPS = 16
 """Steps between two installs that are followed, unless the last one was overwritten."""
 NUM_PIECES, VALUES_PER_PIECE = 4, 1024
+NUM_WATCHED, WATCHED_VALUES = 2, 64
+"""What is copied after every step."""
 FAR = 3.0
 """A value votes if the install moved it this many times as far as a step does."""
 MIN_VOTES, OVERWRITTEN_SHARE = 8, 0.8
@@ -98,6 +103,9 @@ class SpotChecks:
         self._step = self._follow_from_step = self._num_followed = self._num_idle = 0
         self._is_optimizer_idle = self._has_optimizer = bool(optimizers)
         self._followed: _Followed | None = None
+        pieces = [piece for own in access.slices for piece in own if not piece.span.piece.is_buffer]
+        self._watched = sorted(pieces, key=lambda piece: piece.stop - piece.start)[-NUM_WATCHED:]
+        self._last_values: list[Tensor] = []
         self._votes = DeviceScalars()
         self._strikes = Counter[str]()
         name = self._find_unmerged()
@@ -139,10 +147,29 @@ class SpotChecks:
         for votes in self._votes.take():
             self._judge(votes)
 
+    def note_weights(self) -> None:
+        """Call this after each boundary."""
+        if self._access.refresh is None:  # otherwise they are copies, which only Atoll writes
+            self._last_values = [values.clone() for values in self._watched_values()]
+
+    def were_weights_replaced(self) -> bool:
+        """Whether the weights differ from those noted, beyond a new dtype. This waits for a GPU."""
+        if not self._last_values:
+            return False
+        pairs = zip(self._last_values, self._watched_values(), strict=True)
+        return not any(torch.equal(last.to(now), now) for last, now in pairs)
+
+    def _watched_values(self) -> Iterator[Tensor]:
+        for piece in self._watched:
+            values = self._access.tensors[piece.name].detach()
+            # `flatten` would copy a whole tensor that is stored in another order.
+            stride = max(1, values.numel() // WATCHED_VALUES)
+            yield values.as_strided((values.numel() // stride,), (stride,))
+
     @contextmanager
     def installing(self, fragment: int) -> Iterator[None]:
         """Follow the install inside this block, if it is time to check one."""
-        followed = self._followed
+        followed, self._last_values = self._followed, []
         if followed is None and self._step >= self._follow_from_step:
             pieces = self._choose_pieces(fragment)
             if pieces:

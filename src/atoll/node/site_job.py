@@ -82,6 +82,7 @@ class SiteJob:
             site.INVITE: self.place,
             site.NAME: self.name,
             site.CHECKPOINT: str(self.checkpoint),
+            site.RUN_ID: self.invite.run_id,
             site.CURVE: curve,
         }
 

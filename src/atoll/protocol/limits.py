@@ -17,7 +17,7 @@ from atoll.core.settings import LARGEST_FACTOR
 
 LARGEST = (1 << 53) - 1
 """The largest integer that every JSON parser can represent exactly."""
-LONGEST_TEXT = 2000
+LONGEST_TEXT, LONGEST_REMARK = 2000, 400
 MAX_ITEMS = 1 << 16
 MAX_FIGURES = 32
 """How many figures (values such as the loss) a training loop may report."""
@@ -51,21 +51,26 @@ _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
     "step epoch turn first stop merged merged_cut budget fragment tau base heard versions rows "
     "up_bytes_s down_bytes_s backlog period step_rows lease_items step_size steps_ahead origins "
-    "done_step"
+    "done_step batch_rows least_rows seat"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     **dict.fromkeys(("stream", "merged_in"), _from(-1, LARGEST)),
     **dict.fromkeys(("pace_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
-    **dict.fromkeys(("epochs", "learning_rate", "clipping"), _from(0, 1e18)),
+    **dict.fromkeys(
+        ("epochs", "learning_rate", "clipping", "ceiling", "rate_limit"), _from(0, 1e18)
+    ),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
-    **dict.fromkeys(("done", "step_share"), _from(0, 1)),
+    **dict.fromkeys(("why_whole", "files"), _text(LONGEST_REMARK)),
+    **dict.fromkeys(("done", "step_share", "slice_start", "slice_stop"), _from(0, 1)),
     "position": _text(4096),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "data", "hint"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training"), _CODE.fullmatch),
-    "rate_factor": _from(1, LARGEST_FACTOR),
+    "rate_factor": _from(1 / LARGEST_FACTOR, LARGEST_FACTOR),
+    "momentum_power": _from(1, 2 * LARGEST_FACTOR),
+    "division": _from(1, LARGEST_FACTOR**2),
     "figures": _are_figures,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}

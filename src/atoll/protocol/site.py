@@ -27,11 +27,12 @@ from typing import Literal, NamedTuple, NoReturn
 from atoll.threads import exit_on_crash, new_thread
 
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
-EVENTS, LEAVE_S, CURVE = "ATOLL_EVENTS", "ATOLL_LEAVE_S", "ATOLL_CURVE"
+EVENTS, LEAVE_S = "ATOLL_EVENTS", "ATOLL_LEAVE_S"
+RUN_ID, CURVE = "ATOLL_RUN_ID", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
 UNDER_UP = "ATOLL_UNDER_UP"
-NUM_LOOPS = "ATOLL_NUM_LOOPS"
-"""Set under `atoll up` if the run has no length of its own: how many loops fit into it."""
+WHOLE_LOOP, SLICED = "ATOLL_WHOLE_LOOP", "sliced"
+"""Set under `atoll up` if the run has no length of its own: to `SLICED`, if it divides batches."""
 CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
 """Set under `atoll up` for some sites, see `integrations/auto/own_files.py`."""
 MUST_TRAIN = "ATOLL_MUST_TRAIN"

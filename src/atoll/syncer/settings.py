@@ -254,10 +254,12 @@ class SyncerSettings:
             "start": run.start,
             "done_before": run.done_before,
             "is_factor_fixed": run.rate_factor != AUTO,
+            "divide_batch": run.divide_batch,
             "data": {
                 "dataset_items": run.dataset_items,
                 "lease_items": run.lease_items,
                 "num_streams": run.num_streams,
+                "is_unlike": run.likeness == "unlike",
             },
         }
 

@@ -57,8 +57,9 @@ from atoll.core.learner.state import (
     Holding,
     LearnerState,
 )
+from atoll.core.plans import Slice
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.scaling import SCALED
+from atoll.core.scaling import Scaling
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.causes import TOLD, TOO_SLOW, sentence
 from atoll.core.syncer.contributions import BEYOND_TIME_S
@@ -437,9 +438,8 @@ class LearnerCore:
         state.begun = state.begun or news.phase != INITIAL
         state.paced_steps, state.initial_digest = news.period, news.initial_digest
         state.coding, state.lease_items = news.coding, news.lease_items
-        if news.rate_factor != state.rate_factor:
-            state.rate_factor = news.rate_factor
-            self._out.note("scaling", SCALED.format(factor=news.rate_factor))
+        state.scaling = Scaling(news.rate_factor, news.momentum_power, news.rate_limit)
+        state.part, state.seat = Slice(news.slice_start, news.slice_stop), news.seat
         state.is_asked_for_initial = news.initialise and not state.begun
         state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
         state.done = max(news.done, news.merged / news.budget)  # Atoll 0.4 only sends the second

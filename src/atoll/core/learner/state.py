@@ -21,7 +21,8 @@ from atoll.core.events import NEVER, DataTaken, LinkMeasured
 from atoll.core.ids import USUAL, Coding, CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import Position
-from atoll.core.plans import SitePlan
+from atoll.core.plans import WHOLE, SitePlan, Slice
+from atoll.core.scaling import Scaling
 
 APART = "apart"
 JOINING = "joining"
@@ -178,8 +179,10 @@ class LearnerState:
     """This learner's own problems, as codes from `syncer/causes.py`."""
     plan: SitePlan | None = None
     training: str = ""
-    rate_factor: float = 1.0
-    """What the run multiplies the learning rate by."""
+    scaling: Scaling = field(default_factory=Scaling)
+    part: Slice = WHOLE
+    seat: int = 0
+    """For these three, see `News`."""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
     is_too_slow: bool = False

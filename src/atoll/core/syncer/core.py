@@ -29,7 +29,7 @@ this round from a's side.
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
     scaling.py   the learning rate      with rising_loss.py (whether it is too high)
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
-    leases.py    who trains on what
+    leases.py    who trains on what     with loops.py (slices, for loops that we don't know)
     news.py      what learners are told
 
 They share one state (`state.py`).
@@ -57,7 +57,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings, check_together
-from atoll.core.syncer import guests, pacing, progress, scaling, shares
+from atoll.core.syncer import guests, loops, pacing, progress, scaling, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD
@@ -118,6 +118,7 @@ class SyncerCore:
             life_end_s,
             self._rounds.next_deadline_s(),
             state.initialise_at_s,
+            loops.next_deadline_s(state, self.run),
         )
 
     def snapshot(self) -> SyncerState:
@@ -178,6 +179,8 @@ class SyncerCore:
                 self._restarted(event)
             case ev.RetireAsked():
                 self._members.retire(event.learner)
+            case ev.Finished():
+                state.has_site_finished = True
             case ev.GaveUp():
                 self._members.gave_up(event.learner)
             case ev.StopAsked():
@@ -227,6 +230,7 @@ class SyncerCore:
         if stepped:
             is_due = state.schedule.report(member.name, said.step)
         if now_s >= state.scaled_s + scaling.EVERY_S:
+            loops.update(state, self.settings, self.run, self._out)
             scaling.update(state, self.settings, self.run, self._out)
         may_be_free = pacing.update(state, self.settings, self.run, self._out)
         if presence_changed:
@@ -251,6 +255,7 @@ class SyncerCore:
         state, said = self.state, member.said
         state.count_tokens(member, said.tokens, said.step)
         member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, state.now_s
+        loops.note_step(member)
         site = state.sites.get(member.name)  # guests have none
         if site is not None and "loss" in said.figures:
             site.losses.add(said.figures["loss"])

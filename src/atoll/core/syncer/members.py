@@ -28,7 +28,7 @@ from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, SitePlan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.syncer import progress, scaling, shares
+from atoll.core.syncer import loops, progress, scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.guests import has_trusted
 from atoll.core.syncer.leases import lease_size
@@ -144,7 +144,8 @@ class Members:
         if plan.data and plan.step_rows:
             fields["lease_items"] = str(lease_size(plan, self.settings.M))
             if self.run.share_skipped:  # the earlier run has read the first rows
-                steps = self.run.share_skipped * (self.run.budget_steps or plan.steps)
+                all_steps = self.run.budget_steps * plan.division or plan.steps
+                steps = self.run.share_skipped * all_steps
                 fields["skipped_rows"] = str(int(steps) * plan.step_rows)
         return fields
 
@@ -177,11 +178,11 @@ class Members:
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
-        if not state.length(self.run) and name in state.guests:
+        if state.length(self.run) or state.loops_end_themselves:
+            return None
+        if name in state.guests:
             return NO_LENGTH_YET
-        if not state.length(self.run) and not (said.plan and said.plan.steps):
-            return NO_LENGTH
-        return None
+        return None if said.plan and (said.plan.steps or said.plan.ends_itself) else NO_LENGTH
 
     def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
         """Whether the member keeps its name when another process asks for it.
@@ -239,6 +240,7 @@ class Members:
             self._replace(old, process)
         plan_before, length_before = state.plans.get(name), state.length(self.run)
         is_new, had_shares = name not in state.processes, bool(shares.sharing(state, self.run))
+        is_new_process = state.processes.get(name) != process
         self.out.apply(record.kind, fields)
         member = state.roster.current(name, incarnation)
         if member is None:  # another process was faster
@@ -247,11 +249,14 @@ class Members:
             return
         place = f", replacing {member.in_place_of}" if member.in_place_of else ""
         self.out.note("joined", f"{name} joined{place}")
-        sizes = {state.size_of(site) for site in state.sites.values()}
+        sizes = {state.size_of(site) * site.division for site in state.sites.values()}
         if len(sizes) > 1:
             text = f"the sites read {min(sizes):,} to {max(sizes):,} rows per step"
             self.out.note("rows", f"{text}, so the run counts in steps of {max(sizes):,}")
         self._let_in(member)
+        if is_new_process and name in state.sites and member.plan and member.plan.ends_itself:
+            loops.began(state, self.run, member, self.out)
+        loops.update(state, self.settings, self.run, self.out)
         scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
 
         # Its config and its data may change the run.
@@ -493,6 +498,7 @@ class Members:
         for member in self.state.roster.members.values():
             member.unmerged = 0.0
             member.began_s = -NEVER  # we don't know how long the syncer was down
+            member.timed_s = NEVER
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True

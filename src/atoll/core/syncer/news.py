@@ -35,12 +35,11 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, progress
+from atoll.core.syncer import ending, progress, scaling
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import link_warnings
 from atoll.core.syncer.leases import Lease
 from atoll.core.syncer.roster import Member
-from atoll.core.syncer.scaling import too_short
 from atoll.core.syncer.state import Fragment, SyncerState
 
 LONGEST_SENTENCE = 1000
@@ -66,6 +65,9 @@ def news_for(
     unused = state.leases.waiting(member.incarnation)
     leases = [_granted(lease) for lease in unused if lease.changed > heard]
     skipped, length = state.skipped(run), state.length(run)
+    warning = member.warning or _link_warning(state, member)
+    scaled = scaling.of_member(state, run, member)
+    part, site = state.loops.slice_of(member.name), state.sites.get(member.name)
     return msg.News(
         epoch=state.epoch,
         number=state.number,
@@ -81,17 +83,22 @@ def news_for(
         fragments=tuple(fragments),
         fates=fates,
         leases=tuple(leases),
-        warning=member.warning or _link_warning(state, member) or too_short(state, settings, run),
+        warning=warning or scaling.too_short(state, settings, run),
         period=state.paced_steps,
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.pace.too_slow,
         coding=state.pace.up_coding(member.name),
-        rate_factor=state.rate_factor,
+        rate_factor=scaled.rate_factor,
         lease_items=state.leases.size if state.leases.is_for(member.plan) else 0,
         done=progress.share_of(state.progress, state, run),
         done_step=member.step + (member.said.steps_ahead or 0) if member.step else 0,
         step_share=min(1.0, progress.step_worth(state, run, member) / max(1, skipped + length)),
         must_stop=progress.must_stop(state, run),
+        momentum_power=scaled.momentum_power,
+        rate_limit=scaled.rate_limit,
+        slice_start=part.start,
+        slice_stop=part.stop,
+        seat=site.seat if site else member.incarnation,
     )
 
 

@@ -241,10 +241,11 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
         if member.name not in state.guests and member.step and member.pace_s
     ]
     if run.unit == "steps":
-        per_s = math.fsum(state.size_of(member.plan) / member.pace_s for member in training)
+        per_s = math.fsum(state.worth_of(member) / member.pace_s for member in training)
     else:
         per_s = math.fsum(member.tokens_per_s for member in training)
-    return max(1.0, state.length(run) / per_s / step_s) if per_s else math.inf
+    length = state.length(run)
+    return max(1.0, length / per_s / step_s) if per_s and length else math.inf
 
 
 def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:

@@ -24,9 +24,9 @@ first, and sites with like links share the work. They all train meanwhile (`lear
 from __future__ import annotations
 
 from atoll.core.events import NEVER
-from atoll.core.plans import ALL_TRAINED
+from atoll.core.plans import ALL_FINISHED, ALL_TRAINED
 from atoll.core.reasons import ENDED, Reason
-from atoll.core.syncer import progress
+from atoll.core.syncer import loops, progress
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
@@ -34,6 +34,8 @@ from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 
 RETURN_S = 10.0
 """How long a restarted syncer waits for all learners before it asks one for version 0."""
+ABSENT_S = 3600.0
+"""Trainers that have stopped early don't wait for a site that has been missing for this long."""
 
 NEXT_PHASES = {
     INITIAL: (TRAINING, ENDED),
@@ -61,6 +63,8 @@ class Phases:
             self.out.notify(state.roster.members)
         if state.proposed or state.phase == ENDED:
             return
+        if state.has_site_finished and self._have_loops_ended():
+            self.stop(ALL_FINISHED)
         if state.phase == FINISHING:
             self._rounds.collect_last_work()
         if state.phase == TRAINING and state.stop_why:
@@ -77,6 +81,11 @@ class Phases:
             if state.initialise_at_s == NEVER:
                 self._name_initialiser()
             self._name_helpers()
+
+    def _have_loops_ended(self) -> bool:
+        if self.state.loops_end_themselves:
+            return loops.have_ended(self.state, self._rounds.settings, self.run)
+        return self.state.is_deserted(ABSENT_S)
 
     def _missing_work(self) -> str:
         """What to add to the reason for the end, if work was lost after the sites had stopped."""

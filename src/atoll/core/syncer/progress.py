@@ -16,7 +16,7 @@ progress falls, and the others make up for it. Each site keeps its learning rate
 
 **The unit** is that of the budget: tokens, or else steps. If the trainers say how many rows a step
 reads, steps count by their rows. With batches of 8 and 2, four steps of the second site count like
-one of the first. People are shown steps of the largest batch (`SyncerState.in_config_steps`).
+one of the first. People are shown the config's steps (`SyncerState.in_config_steps`).
 """
 
 from __future__ import annotations
@@ -60,10 +60,9 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
 def is_trained(state: SyncerState, run: RunSettings) -> bool:
     """Whether the sites have trained enough. A run may have no length until a trainer joins.
 
-    If the length is that of whole loops, telling them ahead would cut off their last lines.
+    Whole loops end by themselves, and their length is only an estimate.
     """
-    progress = state.spent if state.loops_end_themselves else state.progress
-    return 0 < state.length(run) <= progress + ROUNDING
+    return not state.loops_end_themselves and 0 < state.length(run) <= state.progress + ROUNDING
 
 
 def must_stop(state: SyncerState, run: RunSettings) -> bool:
@@ -75,8 +74,8 @@ def must_stop(state: SyncerState, run: RunSettings) -> bool:
 
 def share_of(amount: float, state: SyncerState, run: RunSettings) -> float:
     """Some progress from 0 to 1, with that of an earlier run which this one continues."""
-    skipped = state.skipped(run)
-    return min(1.0, max(0.0, skipped + amount) / max(1, skipped + state.length(run)))
+    skipped, length = state.skipped(run), state.length(run)
+    return min(1.0, max(0.0, skipped + amount) / (skipped + length)) if length else 0.0
 
 
 def shown(state: SyncerState, run: RunSettings) -> float:
@@ -92,7 +91,7 @@ def shown(state: SyncerState, run: RunSettings) -> float:
 def step_worth(state: SyncerState, run: RunSettings, member: Member) -> float:
     """How much of the budget a step of this learner uses."""
     if run.unit == "steps":
-        return state.size_of(member.plan)
+        return state.worth_of(member)
     claimed = member.tokens / max(1, member.step)
     return member.step_tokens or min(claimed, state.usual_step.tokens or claimed)
 

@@ -93,6 +93,9 @@ class Member:
     """The part of its last merged cut that counted, see `shares.py`."""
     unmerged: float = 0.0
     """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
+    timed_step: int = 2
+    timed_s: float = NEVER
+    """From which step, and since when, its steps are timed for `loops.py`."""
 
     @property
     def has_stopped(self) -> bool:

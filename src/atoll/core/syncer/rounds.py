@@ -442,7 +442,7 @@ class Rounds:
             if contribution.counts:
                 tokens = capped_sum(tokens, num_tokens)
             if name not in self.state.guests:
-                size = self.state.size_of(member.plan)
+                size = self.state.worth_of(member)
                 cost = cut.steps * size if self.run.unit == "steps" else num_tokens
                 spent = capped_sum(spent, round(contribution.counts * cost))
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):

@@ -1,17 +1,22 @@
 """The factor for the sites' learning rate, so that a config gives the model that it gives alone.
 
-Atoll divides a config's steps among the sites, and averages their work. With 120 steps and four
-sites, each takes 30, so the model moves only as far as one machine does in 30 steps. To make up for
-that, every site multiplies its learning rate by
+The run averages the work of M sites, each of which has 1/b of the config's batch. So a site takes
+b/M of the config's steps, and the model would only move b/M as far. And a smaller batch is noisier,
+which asks for a lower rate. Every site therefore multiplies its learning rate by
 
-    factor = 0.7 * M,    M = 1 / sum(share ** 2)
+    factor = max(1, 0.7 * M) / sqrt(b),    M = 1 / sum(share ** 2)
 
-A site's share is its part of the trusted sites' tokens. M is the *effective* number of sites:
+and raises Adam's beta1 to the power M/b, so that it spans the same part of the run. A site's share
+is its part of the trusted sites' tokens, which makes M the *effective* number of sites:
 
-    tokens per second     M     factor
-    1, 1, 1, 1            4.0   2.8
-    1, 1, 1, and one away 3.0   2.1
-    8, 1, 1, 1            1.8   1.3     the fast site takes most of the steps anyway
+    tokens per second      M     b = 1   b = 4
+    1, 1, 1, 1             4.0   2.8     1.4
+    1, 1, 1, and one away  3.0   2.1     1.05
+    8, 1, 1, 1             1.8   1.3     0.65    the fast site takes most of the steps anyway
+    1, and three away      1.0   1       0.5
+
+A trainer's b is in its plan. With slices (`loops.py`), b is M. A whole loop on whole batches keeps
+the config's rate.
 
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
@@ -29,13 +34,15 @@ import math
 
 from atoll.core.arithmetic import total
 from atoll.core.reasons import Reason
-from atoll.core.scaling import FACTOR_PER_SITE, FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import shares
+from atoll.core.syncer import loops, shares
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
 
+FACTOR_PER_SITE = 0.7
+"""1 minus a fine-tune's outer momentum, which carries the model the rest of the way."""
 MOST_SITES = 8
 """More sites don't raise the factor further, because nothing larger has been measured."""
 NOTICEABLE = 1.1
@@ -43,11 +50,6 @@ NOTICEABLE = 1.1
 EVERY_S = 1.0
 FEWEST_STEPS = 12
 """With fewer steps for each site, a fragment gets at most two rounds."""
-LEFT_ALONE = {
-    UNCHECKED: "{who} doesn't train with one Adam or SGD optimizer, or one beside Muon",
-    REWARDS: "{who} seems to learn by reinforcement",
-    "": "{who} has an older version of Atoll",
-}
 
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
@@ -58,20 +60,40 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     if run.rate_factor == "auto" and state.rate_factor > 1 and _has_loss_risen(state):
         fields = {"factor": str(max(1.0, round(state.rate_factor / 2, 1)))}
         out.record("back_off", fields, Reason("back_off", "the loss has risen"), wait=False)
+    was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state)
+    if state.is_scaled != was_scaled:
+        out.notify(state.roster.members)
     old, new = state.rate_factor, _factor(state, settings, run)
     is_close = max(old, new) < NOTICEABLE * min(old, new)
     is_exact = new == 1 or run.rate_factor != "auto"
     if new == old or (is_close and not is_exact):
         return
     state.rate_factor = new
-    out.note("scaling", explained(state, run))
     out.notify(state.roster.members)
+
+
+def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
+    """What a site applies. `state.rate_factor` is the factor for whole batches."""
+    factor, division = state.rate_factor, _division(state, member)
+    num_sites = factor / FACTOR_PER_SITE if factor > 1 else 1.0
+    if state.is_scaled and run.rate_factor == "auto":
+        factor = round(factor / math.sqrt(division), 2)
+    power = round(max(1.0, num_sites / division), 1)
+    return Scaling(factor, power, loops.rate_limit(state, member))
+
+
+def _division(state: SyncerState, member: Member) -> float:
+    """b, for this site."""
+    if member.name not in state.loops.crew:
+        return member.plan.division if member.plan else 1
+    sizes = [part.size for part in state.loops.slices]
+    return math.fsum(sizes) / math.fsum(size**2 for size in sizes)
 
 
 def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
     if run.rate_factor != "auto":
         return run.rate_factor
-    if _why_left_alone(state):
+    if not state.is_scaled:
         return 1.0
     num_sites = min(MOST_SITES, _effective_sites(state, settings, run))
     return max(1.0, min(state.highest_factor, round(FACTOR_PER_SITE * num_sites, 1)))
@@ -91,16 +113,14 @@ def _trusted(state: SyncerState) -> list[Member]:
     return [member for member in state.roster.everybody() if member.name in state.sites]
 
 
-def _why_left_alone(state: SyncerState) -> str:
-    """Why this run isn't scaled; empty if it is."""
-    if state.first_training == NEW_MODEL or state.is_new_model:
-        return "the model is new"
-    if state.first_training == "":
-        return "no trusted site has said that the run is a fine-tune"
-    for member in _trusted(state):
-        if member.training not in (FINE_TUNE, NEW_MODEL):
-            return LEFT_ALONE.get(member.training, LEFT_ALONE[UNCHECKED]).format(who=member.name)
-    return ""
+def _is_scaled(state: SyncerState) -> bool:
+    """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
+    if state.first_training in ("", NEW_MODEL) or state.is_new_model:
+        return False
+    if state.loops_end_themselves and not state.loops.crew:
+        return False
+    # A site that has loaded other weights has been given the run's.
+    return all(member.training in (FINE_TUNE, NEW_MODEL) for member in _trusted(state))
 
 
 def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
@@ -128,7 +148,7 @@ def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     num_sites, length = settings.M, state.length(run)
     sizes = [state.size_of(site) for site in state.sites.values()] or [1]
     step_size = state.usual_step.tokens if run.unit == "tokens" else total(sizes) / len(sizes)
-    if num_sites == 1 or not (length and step_size):
+    if num_sites == 1 or state.loops_end_themselves or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)
     if steps_each >= FEWEST_STEPS:
@@ -139,20 +159,3 @@ def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "
         "it will hardly be faster than one machine. Use fewer sites, or more steps"
     )
-
-
-def explained(state: SyncerState, run: RunSettings) -> str:
-    """The factor and its reason, for the log and the page."""
-    if state.rate_factor == 1:
-        text = "the sites use their configs' learning rate"
-    else:
-        text = f"the sites multiply their learning rate by {state.rate_factor:g}"
-    if run.rate_factor != "auto":
-        return f"{text}, as the run file's settings ask"
-    if why := _why_left_alone(state):
-        return f"{text}, because {why}"
-    if state.rate_factor >= state.highest_factor:
-        return f"{text}, because the loss rose with a higher factor"
-    if state.rate_factor == 1:
-        return f"{text}, because one site does most of the work"
-    return f"{text}, because they divide the run's steps ([run] rate_factor = 1 turns this off)"

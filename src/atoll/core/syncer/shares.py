@@ -248,6 +248,8 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     """Whether half of the budget is kept for sites that haven't shown their data."""
     if run.likeness != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
         return False
+    if state.loops_end_themselves:  # they don't stop for the budget
+        return False
     if state.has_site_given_up:  # it will never show its data
         return False
     steps = _by_data(state, run, lambda site: site.steps).values()

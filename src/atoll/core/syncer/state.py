@@ -5,8 +5,8 @@ The state consists of plain values that can be saved and restored. Records chang
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
 ended), `retired` and `gave_up` (a site won't be back), `grant` and `done` (leases), `phase`,
-`unlike` (see `shares.py`), `back_off` (see `scaling.py`). When a life ends, its leases are freed
-without records of their own. `Rounds` handles the records of merges.
+`unlike` (see `shares.py`), `loop` (see `loops.py`), `back_off` (see `scaling.py`). When a life ends,
+its leases are freed without records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
 its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
@@ -28,6 +28,7 @@ smaller. The status says how many have joined.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -35,7 +36,7 @@ from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
-from atoll.core.plans import SitePlan, difference, length_of
+from atoll.core.plans import WHOLE, SitePlan, Slice, difference, length_of
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
@@ -57,6 +58,9 @@ INITIAL = "initialising"
 TRAINING = "training"
 FINISHING = "finishing"
 
+FIRST, ON_TIME, LATE = "first", "on_time", "late"
+"""When a site has begun its loop, compared with the others."""
+
 LOST = "lost"
 LOST_LINK = "its connection was lost"
 """The reason shown for a missing site that vanished without announcing that it was leaving."""
@@ -75,6 +79,7 @@ RECORDS = (
     "done",
     "phase",
     "unlike",
+    "loop",
     "back_off",
 )
 """The kinds of records that `SyncerState.apply` knows."""
@@ -227,11 +232,38 @@ class TrustedSite:
     data: str = ""
     rows: int = 0
     step_size: int = 0
+    division: int = 1
+    seat: int = 0
+    """See `News`. No two sites that the run expects have the same."""
     steps: float = 0.0
     """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
     counted: float = 0.0
     signs: Signs = field(default_factory=Signs)
     losses: LossWatch = field(default_factory=LossWatch)
+
+
+@dataclass(slots=True)
+class Loops:
+    """The sites that go through their whole loops, by name. See `loops.py`."""
+
+    on_time: list[str] = field(default_factory=list)
+    late: list[str] = field(default_factory=list)
+    finished: list[str] = field(default_factory=list)
+    began_s: float = -NEVER
+    """When the last site that was on time joined."""
+    crew: list[str] = field(default_factory=list)
+    """The sites that divide each batch, in the order of their `slices`."""
+    slices: list[Slice] = field(default_factory=list)
+
+    def slice_of(self, name: str) -> Slice:
+        """A site's part of each batch."""
+        return self.slices[self.crew.index(name)] if name in self.crew else WHOLE
+
+    def share_of(self, name: str) -> float:
+        """A site's part of the work, when all have taken a step."""
+        if name not in self.crew:
+            return 1 / max(1, len(self.crew or self.on_time))
+        return self.slice_of(name).size / math.fsum(part.size for part in self.slices)
 
 
 @dataclass(slots=True)
@@ -302,6 +334,8 @@ class SyncerState:
     step_size: int = 0
     """The rows in the largest step of a trusted site. 0 if all steps count alike, because the first
     trusted site didn't say."""
+    config_step_size: int = 1
+    """The same for the largest step of a config, before its batch was divided."""
     usual_step: UsualStep = field(default_factory=UsualStep)
     """See `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0
@@ -333,6 +367,9 @@ class SyncerState:
     """In the budget's unit, which may be rows."""
     loops_end_themselves: bool = False
     """See `SitePlan.ends_itself`."""
+    loops: Loops = field(default_factory=Loops)
+    has_site_finished: bool = False
+    """Whether a site's command has got to the end of its loop before the run has ended."""
 
     sites: dict[str, TrustedSite] = field(default_factory=dict)
     """The trusted sites. This and the following fields are for `shares.py`."""
@@ -350,6 +387,7 @@ class SyncerState:
     first_training: str = ""
     """What the first trusted site said about its training. Later sites may have loaded a checkpoint
     of this run, and can't tell that the model was new. This and the rest are for `scaling.py`."""
+    is_scaled: bool = False
     rate_factor: float = 1.0
     highest_factor: float = NEVER
     """Finite once the loss has shown that the factor was too high."""
@@ -358,16 +396,19 @@ class SyncerState:
 
     def length(self, run: RunSettings) -> int:
         """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
-        return self._budget(run) - self.skipped(run) + self.extra
+        budget = self._budget(run)
+        return budget - self.skipped(run) + self.extra if budget else 0
 
     def skipped(self, run: RunSettings) -> int:
         """The part of the budget that an earlier run has done. It is no part of `length` or
         `spent`. Learners and people get it added to both, so that schedules go on where they were.
         """
+        if self.loops_end_themselves:  # they start from their beginning in any case
+            return 0
         return int(run.share_skipped * self._budget(run))
 
     def _budget(self, run: RunSettings) -> int:
-        given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.size_of(None))
+        given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
         return given or self.planned_steps
 
     def size_of(self, site: SitePlan | TrustedSite | None) -> int:
@@ -376,9 +417,14 @@ class SyncerState:
             return 1
         return (site and site.step_size) or self.step_size
 
+    def worth_of(self, member: Member) -> float:
+        """The same for a learner, whose loop may only do a part of each step."""
+        share = self.loops.share_of(member.name) if self.loops_end_themselves else 1
+        return share * self.size_of(member.plan)
+
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
-        """A part of the budget as people see it: in tokens, or in steps of the largest batch."""
-        return amount if run.unit == "tokens" else round(amount / self.size_of(None))
+        """A part of the budget as people see it: in tokens, or in steps of the largest config."""
+        return amount if run.unit == "tokens" else round(amount / self.config_step_size)
 
     @property
     def paced_steps(self) -> int:
@@ -508,6 +554,8 @@ class SyncerState:
                 self._set_phase(fields)
             case "unlike":
                 self.unlike_why, self.extra = fields["why"], int(fields["extra"])
+            case "loop":
+                self._begin_loop(fields["learner"], fields["arrival"], float(fields["at_s"]))
             case "back_off":
                 self.highest_factor = float(fields["factor"])
                 for site in self.sites.values():
@@ -548,6 +596,8 @@ class SyncerState:
                 del self.missing[member.in_place_of]
         else:
             self.missing.pop(name, None)
+        if name in self.sites:
+            self._find_seat(name)
         fresh_quota = (self.leases.next_number, 0)
         member.first_lease, member.num_leases = self.lease_quotas.pop(name, fresh_quota)
         if member.plan is not None:
@@ -562,20 +612,42 @@ class SyncerState:
         site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
         plan = member.plan or SitePlan()
         site.data, site.rows, site.step_size = plan.data, plan.rows, plan.step_size
+        site.division = plan.division
         remember(self.sites, member.name, site)
+        if member.plan is not None:
+            self.loops_end_themselves = plan.ends_itself
         # The unit never changes: the log has amounts in it. A late site doesn't reopen the run.
         if is_first or (self.step_size and self.phase != ENDED):
             self.step_size = max(other.step_size for other in self.sites.values()) or self.step_size
+            sizes = (other.step_size * other.division for other in self.sites.values())
+            self.config_step_size = max(1, self.step_size, *sizes)
         if is_new:  # with its data in the model, others' losses may rise
             for other in self.sites.values():
                 other.losses = LossWatch()
+
+    def _find_seat(self, name: str) -> None:
+        """A site keeps its seat, unless another has got it meanwhile."""
+        others = {*self.roster.members, *self.missing} - {name}
+        taken = {self.sites[other].seat for other in sorted(others) if other in self.sites}
+        if self.sites[name].seat in taken:
+            self.sites[name].seat = min({*range(len(taken) + 1)} - taken)
+
+    def _begin_loop(self, name: str, arrival: str, at_s: float) -> None:
+        if arrival == FIRST:  # the whole loop is still to come
+            self.loops, self.extra, self.has_site_finished = Loops(), self.spent, False
+        loops = self.loops
+        loops.finished = [other for other in loops.finished if other != name]
+        if arrival == LATE:
+            loops.late = sorted({*loops.late, name})
+        else:
+            loops.on_time.append(name)
+            loops.began_s = at_s
 
     def _follow_plan(self, name: str, plan: SitePlan, fields: dict[str, str]) -> None:
         """Take the run's length and its data from a site's config, as far as the record says so."""
         if "sets_length" in fields:
             remember(self.plans, name, plan)
             self.planned_steps = length_of(self.plans.values(), self.size_of)
-            self.loops_end_themselves = any(other.ends_itself for other in self.plans.values())
         if "lease_items" in fields and not self.leases.offers_data:
             size = int(fields["lease_items"])
             self.leases = LeaseBook(plan.rows, size, data=plan.data)
@@ -586,6 +658,8 @@ class SyncerState:
         if member is None:
             return
         self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
+        if "is_done" in fields and member.name in (*self.loops.on_time, *self.loops.late):
+            self.loops.finished.append(member.name)
         heir = self.roster.members.get(fields.get("heir", ""))
         if heir is not None:
             heir.in_place_of = member.name
@@ -614,7 +688,7 @@ class SyncerState:
         if self.proposed == self.phase:
             self.proposed = ""
         if goes_on:  # the run has become longer
-            self.stop_why, self.held_since_s = "", NEVER
+            self.stop_why, self.held_since_s, self.has_site_finished = "", NEVER, False
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 

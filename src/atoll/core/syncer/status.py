@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from typing import TypedDict
 
+from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
-from atoll.core.plans import ALL_FINISHED, ALL_TRAINED
+from atoll.core.plans import ALL_FINISHED, ALL_TRAINED, SitePlan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import ending, pacing, progress, scaling, shares
@@ -55,9 +56,8 @@ class CoreStatus(TypedDict, total=False):
     """See `shares.bad_fit`."""
     few_rounds: str
     """A warning if links leave a new model too few rounds."""
-    rate_factor: float
-    scaling: str
-    """What the sites multiply their learning rate by, and why."""
+    changes: list[str]
+    """What Atoll changes in the sites' training (`core/changes.py`)."""
     seen: dict[str, shares.Seen]
     shares_left_s: float | None
     """See `shares.left_s`."""
@@ -113,8 +113,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
         "few_rounds": too_few_rounds(state.pace),
-        "rate_factor": state.rate_factor,
-        "scaling": scaling.explained(state, run),
+        "changes": _changes(state, settings, run),
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
         "leases_held": len(book.leases()),
@@ -122,6 +121,23 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "repeated_streams": book.stream_repeats,
         "data_pass": book.turn,
     }
+
+
+def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    members = [member for member in state.roster.everybody() if member.name in state.sites]
+    length = state.skipped(run) + state.length(run)
+    run_steps = 0 if run.budget_tokens else state.in_config_steps(length, run)
+    sites = {
+        member.name: SiteChanges(
+            member.plan or SitePlan(),
+            state.loops.slice_of(member.name),
+            scaling.of_member(state, run, member),
+            run_steps,
+            max(settings.M, len(members)),
+        )
+        for member in members
+    }
+    return lines_of(sites)
 
 
 def _pause_or_wait(

@@ -11,43 +11,45 @@ joins as it was initialised.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import logging
-import math
 import os
-import secrets
+import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any, TypeVar
-from weakref import WeakSet
-from zlib import crc32
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import DataLoader
 
 from atoll.core.plans import SitePlan
+from atoll.core.scaling import RATE
 from atoll.core.settings import LARGEST_BUDGET
-from atoll.integrations.auto.last_lines import LastLines, drop_gradients
+from atoll.integrations.auto import own_files
+from atoll.integrations.auto.last_lines import LastLines
 from atoll.integrations.auto.script_loop import ScriptLoop, read_loop
-from atoll.integrations.trainers import leave_if_told, shuffle_per_learner
+from atoll.integrations.auto.slices import Draws, Slicer, least_rows_for, training_draws
+from atoll.integrations.trainers import IS_RL, fingerprint, is_stream, leave_if_told
 from atoll.learner import JoinError, Learner, join
 from atoll.learner.attach import Forwards, after_each_step
 from atoll.learner.learning_rate import current_learner
+from atoll.learner.scaled_steps import has_rl_package, rate_of
 from atoll.protocol import site
 
 T = TypeVar("T")
 MAX_SKIPPED = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
 FOUND = (
-    "found %s, trained by %s. Atoll doesn't know this training loop: its learning rate follows its "
-    "own steps, and what it tests or saves on the way includes work that isn't merged"
+    "found %s, trained by %s. Atoll doesn't know this training loop, so what it tests or saves on "
+    "the way includes work that isn't merged"
 )
-WHOLE_LOOP = "the run has no --steps, so each site goes through its whole loop: up to %d steps"
-PART_OF_LOOP = (
-    "what is left of the run is shorter than this loop's %d steps. If the learning rate has a "
-    "schedule, that will be cut off, which harms the model: then shorten the loop instead"
+OWN_LENGTH = (
+    "the run has a length of its own (--steps). If it ends before this loop does, the script is "
+    "ended there: its schedule is cut off, and its last lines won't run"
 )
 WRAPPERS = (
     "DataParallel",
@@ -62,7 +64,6 @@ LISTS = (nn.ModuleList, nn.ModuleDict)
 BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
 
 log = logging.getLogger("atoll.learner")
-_shuffled = WeakSet[DataLoader[Any]]()
 
 
 class AnyLoop:
@@ -93,7 +94,9 @@ class AnyLoop:
             )
         self._trained[optimizer] = trained
         self._num_skipped += 1
-        drop_gradients(optimizer)
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None  # so that this step changes nothing
         is_waiting = any(
             other not in self._trained and _trained_by(other) for other in _all(Optimizer)
         )
@@ -126,68 +129,97 @@ class AnyLoop:
 
     def _take_part(self, models: list[nn.Module], working: list[Optimizer]) -> None:
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
-        loop = read_loop()
-        plan = _plan_for(loop)
+        loop, draws = read_loop(), training_draws()
+        plan = _plan_for(model, working[-1], loop, draws)
         try:
             learner = self._learner = join(model, working, plan=plan)
         except JoinError as error:  # the script might catch it, and train on alone
             raise SystemExit(f"atoll: {error}") from None
         if learner.data_group.group == 0:
             log.warning(FOUND, _names(models), _names(working))
-            steps_left = learner.run_steps * (1 - learner.progress)
-            if loop is not None and plan is not None:
-                log.warning(WHOLE_LOOP, loop.num_steps)
-            elif loop is not None and 0 < steps_left < (loop.num_steps or 0):
-                log.warning(PART_OF_LOOP, loop.num_steps)
+            if not plan.ends_itself:
+                log.warning(OWN_LENGTH)
         forwards, last_lines = Forwards(learner), LastLines(learner, model, loop)
         last_lines.watch(models)
         for watched in models:
             forwards.watch(watched)
+        slicer = Slicer(learner, model, draws) if draws and plan.batch_rows else None
+        if slicer:
+            atexit.register(slicer.warn_if_crashed)
 
         def report_step() -> None:
             # A loop may never call the model as a whole. Then every step counts the same.
             tokens = forwards.end_step() or 1
+            learner.show(**{RATE: rate_of(working[-1])})
             if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
                 leave_if_told(learner)
                 last_lines.run_has_ended()
             self._num_skipped = 0
+            if slicer:
+                slicer.stepped()
 
         after_each_step(learner, report_step)
 
 
-def _plan_for(loop: ScriptLoop | None) -> SitePlan | None:
-    """The run's length, if `atoll up` wasn't given one: enough for the whole loop at every site.
+def _plan_for(
+    model: nn.Module, optimizer: Optimizer, loop: ScriptLoop | None, draws: Draws | None
+) -> SitePlan:
+    """What can be told about the script at its first step."""
+    own_files.note_options()
+    rate = optimizer.defaults.get("lr")  # its groups may be warming up
+    plan = SitePlan(learning_rate=rate if isinstance(rate, float) else 0.0)
+    plan = replace(plan, files=own_files.remarks(), why_whole=_why_whole(model, draws))
+    if draws is not None:
+        num_rows, digest = _fingerprint_of(draws.loader)
+        step_size = draws.batch_rows * _accumulation()
+        step_size *= dist.get_world_size() if dist.is_initialized() else 1
+        plan = replace(plan, rows=num_rows, data=digest, step_size=step_size)
+    if site.WHOLE_LOOP not in os.environ:
+        return plan
+    num_batches = min(LARGEST_BUDGET, (loop and loop.num_steps) or 0)
+    plan = replace(plan, steps=num_batches // _accumulation(), ends_itself=True)
+    if draws is None or plan.why_whole:
+        return plan
+    return replace(plan, batch_rows=draws.batch_rows, least_rows=least_rows_for(model))
 
-    A trainer's steps are divided among the sites. But this loop's learning rate follows its own
-    steps, so with a part of them it would never get to the end of its schedule.
+
+def _why_whole(model: nn.Module, draws: Draws | None) -> str:
+    """Why this loop's batches can't be sliced; empty if they can."""
+    if site.WHOLE_LOOP not in os.environ:
+        return "the run has a length of its own, so the sites divide its steps"
+    if os.environ[site.WHOLE_LOOP] != site.SLICED:
+        return "the run file says divide_batch = false"
+    if has_rl_package():
+        return IS_RL
+    if draws is None or is_stream(draws.loader):
+        return "the loop doesn't read one DataLoader whose rows can be chosen"
+    if draws.batch_rows < 2 * least_rows_for(model):
+        return (
+            f"a batch of {draws.batch_rows} can't give two slices of {least_rows_for(model)} rows"
+        )
+    return ""
+
+
+def _accumulation() -> int:
+    """The batches in a step, as far as we can tell."""
+    state = sys.modules.get("accelerate.state")
+    return int(state.GradientState().num_steps) if state else 1
+
+
+@torch.no_grad()  # or this loader would seem to train
+def _fingerprint_of(loader: DataLoader[Any]) -> tuple[int, str]:
+    """If the loader has workers, only a worker may read rows. Some data sets open their file at the
+    first read, and workers that are forked afterwards would share its position.
     """
-    if loop is None or loop.num_steps is None or site.NUM_LOOPS not in os.environ:
-        return None
-    num_steps = math.ceil(loop.num_steps * float(os.environ[site.NUM_LOOPS]))
-    return SitePlan(min(LARGEST_BUDGET, num_steps), ends_itself=True)
-
-
-def shuffle_per_site(loader: DataLoader[Any]) -> None:
-    """Give a loader an order of its own. The loop reads it before the learner has joined."""
-    if loader in _shuffled:
-        return
-    _shuffled.add(loader)
-    if isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None:
-        loader.sampler.generator = torch.Generator().manual_seed(secrets.randbits(63))
-    elif torch.is_grad_enabled():  # otherwise it is for evaluation
-        shuffle_per_learner(loader, _seed_of_this_start())
-
-
-def _seed_of_this_start() -> int:
-    """A seed that all processes of this site share. If possible, it changes with every restart."""
-    name = os.environ[site.NAME]
-    mark = os.environ[site.EVENTS]  # new at each start, but different on each machine
-    if os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):
-        return crc32(f"{name}{mark}".encode())
-    if not dist.is_initialized() or dist.get_backend() == "mpi":  # no store to agree through
-        return crc32(name.encode())
-    store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
-    return crc32(name.encode() + store.compare_set("atoll/start", "", mark))  # the first one wins
+    if not loader.num_workers:
+        return fingerprint(loader.dataset)
+    context = loader.multiprocessing_context
+    only_row: Any = [loader.dataset]
+    worker = DataLoader(
+        only_row, None, num_workers=1, collate_fn=fingerprint, multiprocessing_context=context
+    )
+    ((num_rows, digest),) = worker
+    return num_rows, digest
 
 
 def _trained_by(optimizer: Optimizer) -> set[int]:

@@ -37,19 +37,23 @@ def watch_optimizers(torch: ModuleType) -> None:
         if not _has_trainer:
             _any_loop().before_step(optimizer)
 
-    def before_reading(loader: Any) -> None:
-        if _has_trainer:
-            return
-        has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
-        if not has_joined_itself:
-            from atoll.integrations.auto.any_loop import shuffle_per_site
+    loaders = torch.utils.data.DataLoader
+    own_iterator = loaders.__iter__
 
-            shuffle_per_site(loader)
+    @wraps(own_iterator)
+    def iterator(loader: Any) -> Any:
+        has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
+        if _has_trainer or has_joined_itself:
+            return own_iterator(loader)
+        from atoll.integrations.auto.slices import watched
+
+        with watched(loader):
+            return own_iterator(loader)
 
     _pass_on_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
-    _before(torch.utils.data.DataLoader, "__iter__", before_reading)
+    loaders.__iter__ = iterator
 
 
 def _pass_on_warnings() -> None:
@@ -101,13 +105,18 @@ def separate_pushes(module: ModuleType) -> None:
             own_files.keep_off_hub(owner)
 
 
+def watch_uploads(module: ModuleType) -> None:
+    """Say so if a site pushes in a way that `separate_pushes` doesn't cover."""
+    _before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
+
+
 def join_transformers(module: ModuleType) -> None:
     """Give every `Trainer` the callback."""
 
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
 
-        own_files.say_if_moved(str(trainer.args.output_dir))
+        own_files.note_if_moved(str(trainer.args.output_dir))
         continue_curves(trainer, os.environ[site.CURVE])
         if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
@@ -126,7 +135,7 @@ def join_lightning(module: ModuleType) -> None:
         for saver in trainer.checkpoint_callbacks:
             if getattr(saver, "dirpath", None):  # otherwise each site gets a new version's folder
                 saver.dirpath = own_files.own_folder(str(saver.dirpath))
-                own_files.say_if_moved(saver.dirpath)
+                own_files.note_if_moved(saver.dirpath)
         if _takes_over(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 
@@ -138,12 +147,11 @@ def join_torchtitan(module: ModuleType) -> None:
     if not hasattr(module.Trainer, "engine_cls"):
         return
 
-    def prepare(_: Any, config: Any) -> None:
-        from atoll.integrations.torchtitan import continue_curve, shuffle_per_site
+    def prepare(_: Any) -> None:
+        from atoll.integrations.torchtitan import continue_curve
 
         global _has_trainer
         _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
-        shuffle_per_site(config, os.environ[site.NAME])
         metrics = sys.modules[module.MetricsProcessor.__module__]
         continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
 
@@ -153,7 +161,7 @@ def join_torchtitan(module: ModuleType) -> None:
         if _takes_over([], TitanLearner):
             TitanLearner(trainer).connect()
 
-    _before(module.Trainer, "__init__", prepare, with_arguments=True)
+    _before(module.Trainer, "__init__", prepare)
     _before(module.Trainer, "train", take_part)
 
 
@@ -177,18 +185,13 @@ def _refuse_second_training() -> None:
         site.refuse(SECOND_TRAINING)
 
 
-def _before(
-    owner: type, name: str, hook: Callable[..., None], with_arguments: bool = False
-) -> None:
+def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
     """Call `hook` with the object before each call of a method."""
     own = getattr(owner, name)
 
     @wraps(own)
     def method(self: object, *args: Any, **options: Any) -> Any:
-        if with_arguments:
-            hook(self, *args, **options)
-        else:
-            hook(self)
+        hook(self)
         return own(self, *args, **options)
 
     setattr(owner, name, method)

@@ -13,12 +13,15 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import re
 import sys
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from atoll.protocol import site
+from atoll.protocol.limits import LONGEST_REMARK
 
 RESULTS = (".json", ".yaml", ".yml", ".csv", ".pt", ".pth", ".bin", ".ckpt", ".pkl")
 WRITE_S = 5.0
@@ -28,10 +31,14 @@ SHARED_FILE = (
     "%s also writes %s, so the two may overwrite each other's results. Give each site its own "
     "output folder, with {site} in the command"
 )
+FIRST_PUSHES = "only the run's first site pushes to the hub"
+EACH_PUSHES = "the script may push to the hub at every site, and then the last push stays"
+OUTPUT_OPTION = re.compile(r"--(out|output|save)([_-]?(dir|folder|path))?")
 
 log = logging.getLogger("atoll.learner")
 _moved: dict[str, str] = {}
 """What to say about each folder that `own_folder` has chosen."""
+_remarks: list[str] = []
 _shared: list[Path] = []
 """The file that was warned of. One is enough."""
 
@@ -46,14 +53,37 @@ def own_folder(wanted: str) -> str:
         return wanted
     # Beside the working folder would be outside the user's project.
     own = path / name if path == Path.cwd() else path.with_name(f"{path.name}-{name}")
-    _moved[str(own)] = f"{name}: writing to {own}, because {owner} writes to {wanted}"
+    _moved[str(own)] = f"it writes to {own}, because {owner} writes to {wanted}"
     return str(own)
 
 
-def say_if_moved(folder: str) -> None:
+def note_if_moved(folder: str) -> None:
     """Call this for a folder that is really used. Some libraries make arguments that they don't."""
     if folder in _moved:
-        log.warning("%s", _moved.pop(folder))
+        _remarks.append(_moved.pop(folder))
+
+
+def note_options() -> None:
+    """For a script that Atoll doesn't know: see what its command line says about its results."""
+    words = [part for word in sys.argv for part in word.split("=", 1)]
+    for option, value in pairwise(words):
+        if OUTPUT_OPTION.fullmatch(option) and site.CLAIMS in os.environ:
+            owner = _first_to_claim(_claim_on(Path(value), Path(os.environ[site.CLAIMS])))
+            if owner != os.environ[site.NAME]:
+                _remarks.append(SHARED_FILE % (owner, f"to {value}"))
+    if site.KEEPS_OFF_HUB in os.environ and {"--push_to_hub", "--push-to-hub"} & {*words}:
+        _remarks.append(EACH_PUSHES)
+
+
+def remarks() -> str:
+    """What is special about this site's files, for its `SitePlan`."""
+    return "; ".join(dict.fromkeys(_remarks))[:LONGEST_REMARK]
+
+
+def warn_of_push() -> None:
+    """This process is about to write to a hub."""
+    if site.KEEPS_OFF_HUB in os.environ:
+        log.warning(EACH_PUSHES)
 
 
 def _first_to_claim(claim: Path) -> str:
@@ -111,8 +141,9 @@ def is_result(path: Path, claims: Path) -> bool:
 def separate_arguments(args: Any) -> None:
     """Adapt a Trainer's arguments, before anything is derived from them."""
     wanted = str(args.output_dir or "trainer_output")  # the library's default
-    if site.KEEPS_OFF_HUB in os.environ:
+    if site.KEEPS_OFF_HUB in os.environ and args.push_to_hub:
         args.push_to_hub = False
+        _remarks.append(FIRST_PUSHES)
     own = own_folder(wanted)
     if own != wanted:
         args.output_dir = own
@@ -124,7 +155,7 @@ def keep_off_hub(owner: type) -> None:
     """Disable a class's `push_to_hub`, unless this is the site that pushes."""
 
     def push_to_hub(*_: object, **__: object) -> None:
-        log.warning("only the run's first site pushes to the hub")
+        log.warning(FIRST_PUSHES)
 
     if site.KEEPS_OFF_HUB in os.environ:
         owner.push_to_hub = push_to_hub  # type: ignore[attr-defined]

@@ -6,8 +6,8 @@
     torch.save(model.state_dict(), "net.pt")    here the training is behind us
 
 The loop's length is the product of the lengths of all loops around the step. That is too long if
-gradients are accumulated, or the loop breaks off. Then it just ends before the run does. A length
-that is too short would cut the training short, so any loop that can't be measured makes it unknown.
+the loop breaks off, so it only serves to show the run's progress. Any loop that can't be measured
+makes it unknown.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
-
-from torch.utils.data import DataLoader
 
 LOOPS = (
     ast.For,
@@ -66,10 +64,6 @@ class ScriptLoop:
     trainers: frozenset[str]
     """The names of the functions that lead to the step."""
     num_steps: int | None
-    num_epochs: int
-    """How often the innermost loop runs."""
-    loader: DataLoader[Any] | None
-    """What the innermost loop reads, if it is that, and the number of steps is known."""
 
     @property
     def is_behind(self) -> bool:
@@ -95,11 +89,8 @@ def read_loop() -> ScriptLoop | None:
     if not loops:
         return None
     trainers = frozenset(["step", *(frame.f_code.co_name for frame in frames)])
-    lengths = [_length_of(collection) for collection in collections]
-    num_steps, num_epochs = math.prod(lengths), math.prod(lengths[:-1])
-    innermost = getattr(collections[-1], "iterable", collections[-1])  # inside a progress bar
-    loader = innermost if num_steps and isinstance(innermost, DataLoader) else None
-    return ScriptLoop(frozenset(loops), trainers, num_steps or None, num_epochs, loader)
+    num_steps = math.prod(map(_length_of, collections))
+    return ScriptLoop(frozenset(loops), trainers, num_steps or None)
 
 
 def _script_frames() -> Iterator[FrameType]:

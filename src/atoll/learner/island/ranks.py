@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import BarrierOptions, PrefixStore
 
+from atoll.core.scaling import NO_LIMIT
 from atoll.learner.errors import JoinError
 from atoll.learner.island.addresses import address_towards, gloo_at, reachable_address
 from atoll.learner.island.devices import HOST
@@ -80,6 +81,11 @@ class Row(NamedTuple):
     done_step: int = 0
     step_share: float = 0.0
     must_stop: bool = False
+    momentum_power: float = 1.0
+    rate_limit: float = NO_LIMIT
+    slice_start: float = 0.0
+    slice_stop: float = 1.0
+    seat: int = 0
     end: int = 0
     """How the learner ended; 0 while it is running."""
     code: str = ""
@@ -92,7 +98,7 @@ class Row(NamedTuple):
         _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dqqqq??q?dqdqd?q32s{TEXT_BYTES}s")
+_ROW = struct.Struct(f"<qqqd???dqqqq??q?dqdqd?ddddqq32s{TEXT_BYTES}s")
 
 
 class Alone:

@@ -245,7 +245,8 @@ function drawTables() {
   setText($("waiting"), status.waiting);
   setText($("merging"), status.merging || "");
   setText($("counting"), status.counting || "");
-  setText($("scaling"), status.scaling || "");
+  $("changed").hidden = !status.changes?.length;
+  setText($("changes"), (status.changes || []).join("\n"));
   fill(
     "fragments",
     (status.fragments || []).map((each) => [

@@ -20,7 +20,6 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import is_name
-from atoll.core.plans import ALL_FINISHED
 from atoll.core.reasons import Reason
 from atoll.core.syncer.causes import ANOTHER_MODEL
 from atoll.observe.metrics import StatusCollector
@@ -65,8 +64,6 @@ USUAL_S, PENALTY = 0.5, 10
 """If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
 excess before it may send another."""
 SMALL_BYTES = 1 << 16
-ABSENT_S = 3600.0
-"""Sites that have finished don't wait for one that has been missing for this long."""
 NUM_POLLS = 100
 """A request for the history polls this many times for updates before giving up."""
 
@@ -93,7 +90,6 @@ class Handlers:
         self._control = driver.context.control
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
-        self._has_site_finished = False
         self._collecting: Future[Status] | None = None
         self._next_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
@@ -176,6 +172,8 @@ class Handlers:
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
+        if run and run.state.sites and not run.state.step_size:  # as in a run of Atoll 0.4
+            plain["divide_batch"] = False  # it counts steps, whatever their rows
         plain["conventions"] = (await self._work(self._files.read)).conventions
         return Result(body=msgspec.json.encode(plain))
 
@@ -237,8 +235,7 @@ class Handlers:
     async def done(self, call: Call) -> Result:
         """The command of `?site=` has finished. End the run if nobody else will train."""
         self._history.finish(_trusted_site(call), None)
-        self._has_site_finished = True
-        await self._control.answer(self._stop_if_deserted)
+        await self._control.answer(self._driver.open_run().tell, ev.Finished())
         return Result(202)
 
     async def given_up(self, call: Call) -> Result:
@@ -246,13 +243,7 @@ class Handlers:
         name = _trusted_site(call)
         self._history.finish(name, None)
         await self._control.answer(self._driver.open_run().tell, ev.GaveUp(name))
-        await self._control.answer(self._stop_if_deserted)
         return Result(202)
-
-    def _stop_if_deserted(self) -> None:
-        run = self._driver.run
-        if run is not None and self._has_site_finished and run.state.is_deserted(ABSENT_S):
-            self._driver.stop_run(ALL_FINISHED)
 
     # ------------------------------------------------------------ layout
 

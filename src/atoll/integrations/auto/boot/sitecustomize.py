@@ -24,6 +24,7 @@ HOOKS = {
     "transformers.training_args": "separate_arguments",
     "transformers.utils.hub": "separate_pushes",
     "huggingface_hub.hub_mixin": "separate_pushes",
+    "huggingface_hub.hf_api": "watch_uploads",
     "diffusers.utils.hub_utils": "separate_pushes",
     "sentence_transformers.base.model": "separate_pushes",
     "sentence_transformers.SentenceTransformer": "separate_pushes",  # older versions

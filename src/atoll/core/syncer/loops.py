@@ -1,0 +1,187 @@
+"""Runs of loops that Atoll doesn't know. Each site goes through its whole loop, on a slice of every
+batch, and the run ends when the loops end.
+
+**Slices** add up to one batch, and follow the sites' speeds. An example with batches of 32 rows:
+
+    who trains                          a     b
+    a, while b is still expected       16           b will do its half of these steps
+    a and b                            16    16
+    b turns out half as fast           22    10     now their steps take equally long
+    b is gone                          32
+
+A new shape may make a script compile again, so slices only follow a clear gain. They stay as they
+are once a loop has ended, because that loop has done its part of every step. Sites with different
+data keep their whole batches.
+
+**Late sites.** A loop starts wherever its script starts. If a site is restarted while others train,
+or first comes more than `max_away_s` after them, it will reach its end long after they do. It helps
+meanwhile, but the run doesn't wait for it. Its schedule is behind too, and a high rate would undo
+what the others gain as theirs decays. So it uses at most their rate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from atoll.core.arithmetic import total
+from atoll.core.events import NEVER
+from atoll.core.plans import WHOLE, SitePlan, Slice
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.scaling import NO_LIMIT, RATE
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.roster import AWAY, Member
+from atoll.core.syncer.state import FIRST, LATE, ON_TIME, SyncerState
+
+FEWEST_STEPS, TIMED_STEPS = 3, 12
+"""Slices follow the mean time of at least so many steps: at each site, and at the fastest."""
+PREFETCHED_STEPS = 12
+"""After a change, these aren't timed: a loader has prefetched batches with the old slice."""
+CLEAR_GAIN = 1.1
+"""New slices have to make the slowest loop this many times as fast."""
+EXPECTED = ""
+"""Stands for a site that hasn't come yet."""
+IS_LATE = (
+    "its loop has started after the others. The run won't wait for it, so its script may be ended "
+    "before its last lines"
+)
+
+
+def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) -> None:
+    """A new process has joined with its loop. Note whether the run will wait for that loop."""
+    loops, name = state.loops, member.name
+    others = [other for other in _members(state) if other is not member]
+    is_under_way = any(other.state != AWAY for other in others) or {*loops.finished} - {name}
+    if state.phase == ENDED or not is_under_way:
+        arrival = FIRST
+    elif name in (*loops.on_time, *loops.late) or state.now_s >= loops.began_s + run.max_away_s:
+        arrival, member.warning = LATE, IS_LATE
+    else:
+        arrival = ON_TIME
+    fields = {"learner": name, "arrival": arrival, "at_s": str(state.now_s)}
+    out.record("loop", fields, Reason("loop", f"{name} has begun its loop"), wait=False)
+
+
+def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
+    """Whether no loop is left that the run has to wait for."""
+    running = [member.name for member in _training(state, run.max_away_s)]
+    return {*running} <= {*state.loops.late} and not _num_expected(state, settings, run)
+
+
+def rate_limit(state: SyncerState, member: Member) -> float:
+    """The highest rate that a site's schedule may have."""
+    if member.name not in state.loops.late:
+        return NO_LIMIT
+    leaders = [other for other in _members(state) if other.name not in state.loops.late]
+    rates = [other.said.figures.get(RATE, NO_LIMIT) for other in leaders if other.state != AWAY]
+    return min(NO_LIMIT, max([0.0, *rates])) if rates or state.loops.finished else NO_LIMIT
+
+
+def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
+    """When a run whose loops have ended stops waiting for sites that haven't come."""
+    until_s = state.loops.began_s + run.max_away_s
+    return until_s if state.has_site_finished and until_s > state.now_s else NEVER
+
+
+def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
+    """Work out the slices again, and tell everybody if they have changed."""
+    loops = state.loops
+    # A site that is only cut off for a moment goes on with its slice.
+    members = _training(state, settings.silence_s)
+    if loops.finished or not members:
+        return
+    plans = [member.plan for member in members if member.plan]
+    crew = [member.name for member in members] + [EXPECTED] * _num_expected(state, settings, run)
+    if not _can_slice(plans, run):
+        crew = []
+    costs_s = [_cost_s(state, member) for member in members]
+    most_steps = max(member.step - member.timed_step for member in members)
+    is_timed = len(costs_s) == len(crew) and all(costs_s) and most_steps >= TIMED_STEPS
+    slices = _slices_for(costs_s if is_timed else [1.0] * len(crew), plans)
+    if crew == loops.crew:
+        old = [loops.slice_of(name) for name in crew]
+        if not is_timed or _longest_s(old, costs_s) < CLEAR_GAIN * _longest_s(slices, costs_s):
+            return
+    loops.crew = crew
+    for member, part in zip(members, slices or [WHOLE] * len(members), strict=False):
+        if member.step and part != loops.slice_of(member.name):
+            member.timed_step, member.timed_s = member.step + PREFETCHED_STEPS, NEVER
+    loops.slices = slices
+    out.notify(state.roster.members)
+
+
+def note_step(member: Member) -> None:
+    """Begin to time a loop's steps, once they have its current slice."""
+    if member.timed_s == NEVER and member.step >= member.timed_step:
+        member.timed_step, member.timed_s = member.step, member.stepped_s
+
+
+def _members(state: SyncerState) -> list[Member]:
+    """The trusted sites that go through a whole loop."""
+    trusted = [member for member in state.roster.everybody() if member.name in state.sites]
+    return [member for member in trusted if member.plan and member.plan.ends_itself]
+
+
+def _training(state: SyncerState, patience_s: float) -> list[Member]:
+    """The same without those that have been away for too long."""
+    return [
+        member
+        for member in _members(state)
+        if member.state != AWAY or state.now_s < member.since_s + patience_s
+    ]
+
+
+def _num_expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
+    """How many sites may still begin their loops on time."""
+    if state.now_s >= state.loops.began_s + run.max_away_s:
+        return 0
+    given_up = [name for name, missing in state.missing.items() if missing.is_done]
+    return max(0, settings.M - len({*state.loops.on_time, *given_up}))
+
+
+def _can_slice(plans: Sequence[SitePlan], run: RunSettings) -> bool:
+    if not all(plan.batch_rows for plan in plans):
+        return False
+    if run.likeness != "auto":
+        return run.likeness == "alike"
+    return all(plan.data and plan.data == plans[0].data for plan in plans)
+
+
+def _cost_s(state: SyncerState, member: Member) -> float:
+    """How long its loop would take with whole batches, up to a factor; 0 if it isn't timed yet."""
+    num_steps = member.step - member.timed_step
+    if num_steps < FEWEST_STEPS or member.stepped_s <= member.timed_s:
+        return 0.0
+    step_s = (member.stepped_s - member.timed_s) / num_steps
+    loop_steps = member.plan.steps if member.plan else 0  # it differs with the batch
+    return max(1, loop_steps) * step_s / state.loops.slice_of(member.name).size
+
+
+def _longest_s(slices: Sequence[Slice], costs_s: Sequence[float]) -> float:
+    return max(part.size * cost_s for part, cost_s in zip(slices, costs_s, strict=True))
+
+
+def _slices_for(costs_s: Sequence[float], plans: Sequence[SitePlan]) -> list[Slice]:
+    """Deal out a batch in pairs of rows, each to the site that would be done first.
+
+    If the batch is too small for all sites, their slices overlap, and add up to more.
+    """
+    if not costs_s:
+        return []
+    num_pairs = min(plan.batch_rows for plan in plans) // 2
+    fewest = min(num_pairs, math.ceil(max(plan.least_rows for plan in plans) / 2))
+    # Pairs that are certain to go to a site are dealt at once, because batches may be large.
+    num_spare = max(0, num_pairs - fewest * len(costs_s))
+    speed = math.fsum(1 / cost_s for cost_s in costs_s)
+    pairs = [max(fewest, int(num_spare / cost_s / speed)) for cost_s in costs_s]
+    for _ in range(num_pairs - total(pairs)):
+        first = min(range(len(pairs)), key=lambda site: (pairs[site] + 1) * costs_s[site])
+        pairs[first] += 1
+    slices, start = [], 0
+    for count in pairs:
+        if start + count > num_pairs:
+            start = 0
+        slices.append(Slice(start / num_pairs, (start + count) / num_pairs))
+        start += count
+    return slices

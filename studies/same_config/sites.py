@@ -1,0 +1,98 @@
+"""Simulated sites with the same data, whose batch is divided as `atoll run` would divide it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from atoll.core import events as ev
+from atoll.core.plans import SitePlan, division_of
+from atoll.core.scaling import RATE
+from atoll.learner.scaled_steps import rate_of
+from atoll.simulator.network import Link
+from own_data.sites import LINK, Cell, Sites
+from own_data.tasks import Task
+
+WHOLE_STEP_S = 8.0
+"""How long a step with the config's whole batch takes."""
+
+
+class SameData(Sites):
+    """A step takes as long as its rows need. `num_rows` counts those of all sites."""
+
+    def __init__(self, task: Task, num_sites: int, seed: int, link: Link, **tables: Any):
+        tables["run"] = {"budget_steps": 0} | tables.get("run", {})  # the plans give the length
+        super().__init__(task, Cell(task.name, num_sites, True, "equal"), seed, link, **tables)
+        self.num_rows = 0
+        self.slowness = dict.fromkeys(self.names, 1.0)
+
+    def set_batch(self, learner: str, num_rows: int) -> None:
+        """From its next step on, a site trains on this many rows."""
+        node = self.world.learners[learner]
+        step_s = self.slowness[learner] * WHOLE_STEP_S * num_rows / self.task.batch_size
+        node.island = replace(node.island, step_s=step_s)
+        self.sites[learner].loop.batch_size = num_rows
+
+
+class Trainers(SameData):
+    """Each site divides the config's accumulation, and reads rows of its own."""
+
+    def __init__(
+        self,
+        task: Task,
+        num_sites: int,
+        accumulation: int,
+        seed: int,
+        link: Link = LINK,
+        **tables: Any,
+    ):
+        self.division = division_of(accumulation, num_sites)
+        super().__init__(task, num_sites, seed, link, **tables)
+
+    def plan(self, learner: str) -> SitePlan:
+        steps, rows = self.task.budget_steps, self.task.batch_size
+        b = self.division
+        return SitePlan(steps * b, data="same", step_size=rows // b, division=b)
+
+    def start(self, learner: str) -> None:
+        super().start(learner)
+        self.set_batch(learner, self.task.batch_size // self.division)
+
+    def step(self, learner: str) -> int:
+        num_rows = super().step(learner)
+        self.num_rows += num_rows
+        return num_rows
+
+
+class Loops(SameData):
+    """Each site goes through the config's whole loop, with its own schedule, on its slices."""
+
+    def __init__(self, task: Task, num_sites: int, seed: int, least_rows: int = 2, **tables: Any):
+        super().__init__(task, num_sites, seed, LINK, **tables)
+        self.least_rows = least_rows
+        num_passes = 1 + task.budget_steps * task.batch_size // len(task.parts)
+        order = torch.cat([torch.randperm(len(task.parts)) for _ in range(num_passes)])
+        self.batches = order.split(task.batch_size)
+
+    def plan(self, learner: str) -> SitePlan:
+        rows = self.task.batch_size
+        plan = SitePlan(self.task.budget_steps, data="same", step_size=rows, ends_itself=True)
+        return replace(plan, batch_rows=rows, least_rows=self.least_rows)
+
+    def step(self, learner: str) -> int:
+        node, site = self.world.learners[learner], self.sites[learner]
+        num_steps = self.task.budget_steps
+        if node.step >= num_steps:  # it is leaving
+            return 1
+        rows = node.core.state.part.of(self.batches[node.step].tolist(), self.least_rows)
+        self.set_batch(learner, len(rows))
+        site.loop.unread = torch.tensor(rows)
+        site.figures = site.loop.step((node.step + 0.5) / num_steps)
+        site.figures[RATE] = rate_of(site.loop.optimizers[0])
+        self.num_rows += len(rows)
+        if node.step + 1 == num_steps:
+            self.world.clock.after(0.0, node.leave)
+            self.world.clock.after(0.0, lambda: self.world.syncer.tell(ev.Finished()))
+        return len(rows)
