@@ -1,4 +1,4 @@
-"""`trl sft` with LoRA at four sites through `atoll up`, beside the same command on one machine.
+"""`trl sft` with LoRA and accumulation at four sites through `atoll up`, beside one machine.
 
     python studies/same_config/real.py [--write]
 
@@ -28,9 +28,9 @@ from own_data.tasks import definitions
 MODEL = "distilbert/distilgpt2"
 NUM_SITES, NUM_HELD_OUT, LEAST_SHARE = 4, 200, 0.9
 TRL = (
-    f"trl sft --model_name_or_path {MODEL} --dataset_name data --use_peft --learning_rate 2e-4 "
-    "--max_steps 120 --per_device_train_batch_size 4 --use_cpu --bf16 false --save_strategy no "
-    "--output_dir out"
+    f"trl sft --model_name_or_path {MODEL} --dataset_name data --use_peft --learning_rate 2e-3 "
+    "--max_steps 60 --per_device_train_batch_size 2 --gradient_accumulation_steps 8 --use_cpu "
+    "--bf16 false --save_strategy no --output_dir out"
 )
 
 

@@ -1,4 +1,4 @@
-"""What slices of a batch do to a loop's time and to its model. Prints the tables in the docs.
+"""What slices of a batch do to a loop's time and to its model. Prints the table in the docs.
 
     python studies/same_config/slices.py [--write]
 
@@ -9,9 +9,9 @@ loss, as the mean of three seeds. It takes ten minutes, and needs what `own_data
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, normalize
 from torch.optim import AdamW, Optimizer
 
+from atoll.core.scaling import NO_LIMIT
 from common import parser_of, write_results
 from own_data.sites import alone
 from own_data.tasks import Lora, Mlp, NewModel
@@ -31,11 +32,6 @@ from same_config.sites import WHOLE_STEP_S, Loops, SameData, Trainers
 
 SEEDS = (0, 1, 2)
 BATCH_ROWS, NUM_STEPS = 32, 200
-
-
-class Adapters(Lora):
-    name = "LoRA"
-    CONTEXT = 32
 
 
 class BatchNorm(Mlp):
@@ -84,6 +80,7 @@ def measured(task: Any, make: Maker, batch_rows: int = BATCH_ROWS) -> dict[str, 
     task.batch_size, task.budget_steps = batch_rows, NUM_STEPS
     rows, shares, speeds, trained = torch.arange(len(task.parts)), [], [], []
     for seed in SEEDS:
+        vars(task).pop("rate", None)  # see `survivor`
         before, goal = alone(task, rows, 0, seed), alone(task, rows, NUM_STEPS, seed)
         sites = make(task, seed)
         shares.append((before - sites.run()) / (before - goal))
@@ -91,3 +88,71 @@ def measured(task: Any, make: Maker, batch_rows: int = BATCH_ROWS) -> dict[str, 
         trained.append(sites.num_rows / (NUM_STEPS * batch_rows))
     figures = {"gain": shares, "speed": speeds, "rows": trained}
     return {name: round(fmean(values), 3) for name, values in figures.items()}
+
+
+def loops(num_sites: int, slowness: float = 1.0, least_rows: int = 2) -> Maker:
+    """The last site is `slowness` times slower."""
+
+    def make(task: Any, seed: int) -> SameData:
+        sites = Loops(task, num_sites, seed, least_rows)
+        sites.slowness[sites.names[-1]] = slowness
+        return sites
+
+    return make
+
+
+def restarted(task: Any, seed: int) -> SameData:
+    """Two sites, of which one is killed at 60% of the run, and starts its loop again."""
+    sites = Loops(task, 2, seed)
+    world, at_s = sites.world, 0.6 * NUM_STEPS * WHOLE_STEP_S / 2
+    world.clock.at(at_s, world.learners["b"].kill)
+    world.clock.at(at_s + 30, world.learners["b"].revive)
+    return sites
+
+
+def survivor(factor: float) -> Maker:
+    """A trainer that is left alone with a quarter of the batch, at this times the config's rate."""
+
+    def make(task: Any, seed: int) -> SameData:
+        sites = Trainers(task, 4, 4, seed, run={"data": "alike"})
+        for name in sites.names[1:]:
+            sites.world.clock.at(10, sites.world.learners[name].kill)
+        schedule = type(task).rate
+        task.rate = lambda progress: factor * schedule(task, progress)
+        return sites
+
+    return make
+
+
+def main() -> None:
+    arguments = parser_of(__doc__).parse_args()
+    torch.set_num_threads(1)
+    results = {}
+
+    def add(label: str, task: Any, make: Maker, batch_rows: int = BATCH_ROWS) -> None:
+        results[label] = measured(task, make, batch_rows)
+        print(label, results[label], flush=True)
+
+    for name, task in (("LoRA", Lora()), ("BatchNorm", BatchNorm()), ("contrastive", Contrastive())):
+        least_rows = 8 if name == "BatchNorm" else 2
+        batch_rows = 16 if name == "LoRA" else BATCH_ROWS
+        add(f"{name}, two sites", task, loops(2, 1, least_rows), batch_rows)
+        add(f"{name}, one half as fast", task, loops(2, 2, least_rows), batch_rows)
+        add(f"{name}, smallest slices", task, loops(2, 1, least_rows), 2 * least_rows)
+        add(f"{name}, restarted", task, restarted, batch_rows)
+        with patch("atoll.core.syncer.loops.rate_limit", lambda *_: NO_LIMIT):
+            add(f"{name}, restarted, at its own rate", task, restarted, batch_rows)
+        add(f"{name}, speeds of 4:1", task, loops(2, 4), batch_rows)
+        with (
+            patch("atoll.core.syncer.contributions.weight_of", operator.mul),
+            patch("atoll.core.syncer.rounds.weight_of", operator.mul),
+        ):
+            add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4), batch_rows)
+    for factor in (1.0, 0.5):
+        add(f"new model, lone survivor at {factor:g} times the rate", NewModel(), survivor(factor))
+    if arguments.write:
+        write_results("same_config_slices", results)
+
+
+if __name__ == "__main__":
+    main()

@@ -263,10 +263,3 @@ def test_rows_of_a_site_that_left_in_order_are_not_read_again_after_its_restart(
     run.until(lambda: run["b"].over_code == "left")
     run.go(1.0)["b"].revive()
     assert run.go(5.0)["b"].step and not run.syncer.state.leases.repeats
-
-
-def test_loop_that_ends_itself_is_not_stopped_in_its_last_step() -> None:
-    syncer = HandSyncer(run={"budget_tokens": 0}, H=80)
-    syncer.hello("a", "p", plan=SitePlan(3, ends_itself=True))
-    syncer.say("a", step=3, tokens=300, steps_ahead=1)
-    assert syncer.core.state.progress > 3 and syncer.core.state.phase == TRAINING

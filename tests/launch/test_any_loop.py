@@ -12,7 +12,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from atoll.integrations.auto.any_loop import AnyLoop, _owner_of, shuffle_per_site
+from atoll.integrations.auto.any_loop import AnyLoop, _owner_of
+from atoll.integrations.auto.slices import _shuffle
 from atoll.protocol import site
 
 
@@ -85,7 +86,7 @@ def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
         monkeypatch.setenv(site.EVENTS, f"/{machine}/events-{start}")
         rows: Any = range(50)
         sampler = DistributedSampler[int](rows, num_replicas=1, rank=0)
-        shuffle_per_site(DataLoader(rows, sampler=sampler))
+        _shuffle(DataLoader(rows, sampler=sampler))
         return list(sampler)
 
     assert order_on("first", 1) == order_on("second", 1), "also before they have met"

@@ -36,10 +36,13 @@ def test():
     model.eval()
     return [(model(rows) - 2 * rows).square().mean().item() for rows in loader]
 
+def count():
+    return sum(len(rows) for rows in loader)
+
 for epoch in range(8):
     train()
     test()
-torch.save({"losses": test(), "weights": model.state_dict()}, f"{name}.pt")
+torch.save({"losses": test(), "weights": model.state_dict(), "rows": count()}, f"{name}.pt")
 torch.save(model, f"{name}-whole.pt")
 torch.export.export(model, (torch.randn(4, 8),))
 print("all is saved")
@@ -57,18 +60,16 @@ def up(script: str, *options: object) -> int:
     return command("up", "--name", "reef", *sites, *options, "--", "python", "train.py")
 
 
-@pytest.mark.parametrize("options", [(), ("--steps", 300)], ids=["loop ends first", "run does"])
-def test_script_saves_the_final_model(
-    options: tuple[object, ...], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert up(SCRIPT, *options) == 0
+def test_script_saves_the_final_model(capsys: pytest.CaptureFixture[str]) -> None:
+    assert up(SCRIPT) == 0
     shown = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  | ")]
-    assert shown[-1] == "  | all is saved"
+    assert "a slice of 16 of the 32 rows" in shown[0] and shown[-1] == "  | all is saved"
     assert command("down", "reef") == 0
     export = load_file("reef-model/model.safetensors")
     for name in ("here", "here-2"):
         saved = torch.load(f"{name}.pt")
         assert len(saved["losses"]) == 50 and max(saved["losses"]) < 0.5  # at first it is over 4
+        assert saved["rows"] == 1600
         floats = {key: value for key, value in export.items() if value.is_floating_point()}
         assert "1.running_mean" in floats
         torch.testing.assert_close({key: saved["weights"][key] for key in floats}, floats)
@@ -88,8 +89,19 @@ def test_script_can_go_back_to_its_best_checkpoint() -> None:
     assert (best["2.weight"] - export["2.weight"]).abs().max() > 0.1
 
 
+def test_moving_average_that_is_copied_into_the_model_is_saved_but_not_sent() -> None:
+    """Its "average" is far from the trained weights, so sending it would ruin the run's model."""
+    script = SCRIPT.replace("for epoch in range(8)", "for epoch in (0, 1)")
+    swap = "for weight in model.parameters():\n    weight.data.fill_(7)\ntorch.save({"
+    assert up(script.replace("torch.save({", swap)) == 0
+    assert command("down", "reef") == 0
+    assert (torch.load("here.pt")["weights"]["2.weight"] == 7).all()
+    assert load_file("reef-model/model.safetensors")["2.weight"].abs().max() < 2
+
+
 def test_up_says_if_the_last_lines_cannot_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert up(SCRIPT.replace("for epoch in range(8)", "while True"), "--steps", 200) == 0
     said = " ".join(capsys.readouterr().err.split())
+    assert "its last lines won't run" in said, "at the first step"
     assert "its last lines don't run. Get the model with `atoll down`" in said
     assert not Path("here.pt").exists()

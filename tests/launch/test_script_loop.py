@@ -40,25 +40,25 @@ def played(folder: Path, code: str) -> tuple[ScriptLoop | None, list[bool]]:
 
 
 @pytest.mark.parametrize(
-    ("code", "num_steps", "has_loader"),
+    ("code", "num_steps"),
     [
-        ("train()", 5, True),
-        ("for epoch in range(1, args.epochs + 1): train()", 15, True),
-        ("for epoch in range(args.start, args.epochs): train()", 15, True),
-        ("for epoch in 'ab':\n for batch in tqdm(loader, desc='x'): step()", 10, True),
-        ("for number in range(int('7') * len(loader)): step()", 35, False),
-        ("for epoch in range(2):\n def own(): train()\n own()", 10, True),
-        ("while True:\n train()\n break", None, False),
-        ("for epoch in iter([1, 2]): train()", None, False),
-        ("[train() for epoch in range(2)]", None, False),
-        ("epoch = 3\nfor epoch in range(1, epoch + 1): train()", None, False),
-        ("def epochs():\n yield train()\nfor epoch in epochs(): pass", None, False),
+        ("train()", 5),
+        ("for epoch in range(1, args.epochs + 1): train()", 15),
+        ("for epoch in range(args.start, args.epochs): train()", 15),
+        ("for epoch in 'ab':\n for batch in tqdm(loader, desc='x'): step()", 10),
+        ("for number in range(int('7') * len(loader)): step()", 35),
+        ("for epoch in range(2):\n def own(): train()\n own()", 10),
+        ("while True:\n train()\n break", None),
+        ("for epoch in iter([1, 2]): train()", None),
+        ("[train() for epoch in range(2)]", None),
+        ("epoch = 3\nfor epoch in range(1, epoch + 1): train()", None),
+        ("def epochs():\n yield train()\nfor epoch in epochs(): pass", None),
     ],
 )
-def test_length(tmp_path: Path, code: str, num_steps: int | None, has_loader: bool) -> None:
+def test_length(tmp_path: Path, code: str, num_steps: int | None) -> None:
     loop, _ = played(tmp_path, code)
     assert loop is not None
-    assert (loop.num_steps, loop.loader is not None) == (num_steps, has_loader)
+    assert loop.num_steps == num_steps
 
 
 @pytest.mark.parametrize("code", ["step()", "exec('for epoch in range(2): train()')"])

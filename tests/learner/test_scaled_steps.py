@@ -15,7 +15,7 @@ from torch.optim import SGD, Adafactor, Adam, AdamW, Muon, Optimizer
 from torch.optim.lr_scheduler import ExponentialLR
 
 from atoll.core.plans import SitePlan
-from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
+from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED, Scaling
 from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps, kind_of_training, rate_ceiling
 from atoll.tensors.layout import Layout
 from atoll.tensors.pieces import TensorSpec
@@ -45,7 +45,7 @@ def test_steps_are_scaled_but_the_scheduler_and_saved_state_are_not(own: Make, s
     models = model, copy.deepcopy(model), copy.deepcopy(model)
     optimizers = [make(m.parameters()) for make, m in zip((own, same, own), models, strict=True)]
     schedulers = [ExponentialLR(each, 0.9) for each in optimizers]  # it builds on the last rate
-    ScaledSteps(optimizers[0], lambda: 2.8).hook()
+    ScaledSteps(optimizers[0], lambda: Scaling(2.8, 4)).hook()
     for _ in range(10):
         for trained, optimizer, scheduler in zip(models, optimizers, schedulers, strict=True):
             backward(trained)
@@ -59,7 +59,7 @@ def test_steps_are_scaled_but_the_scheduler_and_saved_state_are_not(own: Make, s
 def test_closure_sees_the_configs_rate(by_name: bool) -> None:
     weight = nn.Parameter(torch.zeros(1))
     optimizer, seen = SGD([weight], 1.0), []
-    ScaledSteps(optimizer, lambda: 2.0).hook()
+    ScaledSteps(optimizer, lambda: Scaling(2.0)).hook()
 
     def closure() -> float:
         seen.append(optimizer.param_groups[0]["lr"])
@@ -73,7 +73,7 @@ def test_closure_sees_the_configs_rate(by_name: bool) -> None:
 def test_step_that_raises_does_not_scale_the_rate_twice() -> None:
     weight = nn.Parameter(torch.zeros(1))
     optimizer = Adam([weight], 1.0)
-    ScaledSteps(optimizer, lambda: 2.0).hook()
+    ScaledSteps(optimizer, lambda: Scaling(2.0)).hook()
     weight.grad = torch.ones(1).to_sparse()
     with pytest.raises(RuntimeError, match="sparse"):
         optimizer.step()
@@ -85,7 +85,7 @@ def test_step_that_raises_does_not_scale_the_rate_twice() -> None:
 def test_optimizer_that_lost_its_state_starts_with_short_steps() -> None:
     weight = nn.Parameter(torch.zeros(1))
     optimizer, went = SGD([weight], 1.0), []
-    steps = ScaledSteps(optimizer, lambda: 3.0)
+    steps = ScaledSteps(optimizer, lambda: Scaling(3.0))
     steps.hook()
     steps.warm_up()
     for rate in [1.0, 2.0, *[1.0] * REWARM_STEPS]:
@@ -99,23 +99,36 @@ def test_optimizer_that_lost_its_state_starts_with_short_steps() -> None:
 
 
 @pytest.mark.parametrize("in_tensor", [False, True])
-@pytest.mark.parametrize(("rate", "went"), [(0.1, 0.3), (0.2, 0.5), (0.8, 0.8)])
+@pytest.mark.parametrize(
+    ("rate", "factor", "went"), [(0.1, 3, 0.3), (0.2, 3, 0.5), (0.8, 3, 0.8), (0.8, 0.5, 0.4)]
+)
 def test_factor_never_lifts_adam_above_the_ceiling(
-    rate: float, went: float, in_tensor: bool
+    rate: float, factor: float, went: float, in_tensor: bool
 ) -> None:
     weight = nn.Parameter(torch.zeros(1))
     optimizer = Adam([weight], torch.tensor(rate) if in_tensor else rate)
-    ScaledSteps(optimizer, lambda: 3.0, ceiling=0.5).hook()
+    ScaledSteps(optimizer, lambda: Scaling(factor), ceiling=0.5).hook()
     weight.grad = torch.ones(1)
     optimizer.step()
     assert -weight.item() == pytest.approx(went)
+
+
+@pytest.mark.parametrize(("limit", "went"), [(2.0, (1.0, 0.5)), (0.2, (0.2, 0.1))])
+def test_late_site_lowers_all_of_its_rates_alike(limit: float, went: tuple[float, float]) -> None:
+    weights = [nn.Parameter(torch.zeros(1)) for _ in range(2)]
+    optimizer = SGD([{"params": weights[:1]}, {"params": weights[1:], "lr": 0.5}], 1.0)
+    ScaledSteps(optimizer, lambda: Scaling(rate_limit=limit)).hook()
+    for weight in weights:
+        weight.grad = torch.ones(1)
+    optimizer.step()
+    assert [-weight.item() for weight in weights] == pytest.approx(went)
 
 
 def test_muon_has_the_same_ceiling() -> None:
     def length_of_step(factor: float) -> float:
         weight = nn.Parameter(torch.zeros(2, 2))
         optimizer = Muon([weight], 0.2)
-        ScaledSteps(optimizer, lambda: factor, ceiling=0.5).hook()
+        ScaledSteps(optimizer, lambda: Scaling(factor), ceiling=0.5).hook()
         weight.grad = torch.eye(2)
         optimizer.step()
         return weight.norm().item()

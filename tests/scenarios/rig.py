@@ -69,6 +69,8 @@ class Scenario:
     """A model gets two from 537 million parameters on, so this shrinks the tiles instead."""
     kills: tuple[str, ...] = ()
     """Sites, `SYNCER` or `MERGER`. Each gets SIGKILL, and has to come back by itself."""
+    are_cut_off: tuple[str, ...] = ()
+    """Sites whose loop starts again so late that the run ends first. They save nothing."""
     imports: tuple[str, ...] = ()
     """Libraries for a warm server of its own, so that they aren't imported at each start."""
     is_cold: bool = False
@@ -83,7 +85,8 @@ def play(scenario: Scenario, home: Path) -> Outcome:
         with rig.start_by_hand() if is_by_hand else rig.start_with_up():
             rig.disturb()
         assert not processes_of(home / "work"), "processes are left"
-        saved = {site.name: home / "saved" / site.name for site in scenario.sites}
+        savers = [site.name for site in scenario.sites if site.name not in scenario.are_cut_off]
+        saved = {name: home / "saved" / name for name in savers}
         installs = [install for _, install in rig.installs()]
         return Outcome(home / "export", saved, installs, rig.witness)
 

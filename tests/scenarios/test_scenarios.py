@@ -21,9 +21,10 @@ from scenarios.tasks import Blobs, Sentences
 
 LOOP = "python loop.py"
 TWO_RANKS = "torchrun --nproc-per-node 2 loop.py --parallel"
+ACCELERATE = "python accelerated.py"
 LIGHTNING = "python lightning_module.py"
 ON_CPU = "--use_cpu --bf16 false --per_device_train_batch_size 2 --save_strategy no"
-LORA = f"{ON_CPU} --max_steps 240 --learning_rate 1e-2"
+LORA = f"{ON_CPU} --max_steps 120 --gradient_accumulation_steps 2 --learning_rate 1e-2"
 TRAINER_LORA = f"python fine_tune.py --model tiny --data both --lora {LORA}"
 TRL_LORA = f"trl sft --model_name_or_path tiny --use_peft {LORA} --dataset_name"
 TRAINER_FULL = (
@@ -50,6 +51,13 @@ SCENARIOS = [
         (Site("ann", f"{LOOP} --adapters"), Site("bob", f"{LOOP} --adapters", is_late=True)),
         steps=800,
         kills=("ann",),
+    ),
+    Scenario(
+        "accelerate, slices, slow site, kill",
+        Blobs(),
+        (Site("ann", ACCELERATE), Site("bob", ACCELERATE, is_slow=True)),
+        kills=("bob",),
+        are_cut_off=("bob",),
     ),
     Scenario(
         "loop, two mergers, slow site, kills",

@@ -36,7 +36,7 @@ def plan(
     step_s: Annotated[
         float,
         typer.Option(
-            help="Seconds per optimizer step. Required without a file.", show_default=False
+            help="Seconds per step of the config. Required without a file.", show_default=False
         ),
     ] = 0.0,
     gpus: Annotated[int, typer.Option(min=1, help="GPUs per site.")] = 8,
@@ -68,6 +68,9 @@ def plan(
         int,
         typer.Option(min=0, help="The config's steps, instead of --tokens.", show_default=False),
     ] = 0,
+    accumulation: Annotated[
+        int, typer.Option(min=1, help="The config's gradient accumulation, which sites divide.")
+    ] = 1,
     money: Annotated[
         float, typer.Option("--money", "--budget", help="Money to spend, instead of --tokens.")
     ] = 0.0,
@@ -109,6 +112,7 @@ def plan(
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
             "tokens": count_of(tokens, "--tokens") if tokens else 0,
             "steps": steps,
+            "accumulation": accumulation,
             "money": money,
         }
         found = predict(setup_from(request))
@@ -133,6 +137,7 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
 FIGURES = (
     "cost",
     "trouble",
+    "division",
     "goodput",
     "tokens_s",
     "hours",
@@ -205,10 +210,12 @@ def _show(predicted: Prediction) -> None:
         rollbacks += f" if there is room; {predicted.disk_bytes_s / 1e6:,.1f} MB/s"
     processes = f"over its {num_gpus} processes, " if num_gpus > 1 else ""
     rows = {
+        "a site's batch": _batch(predicted),
         "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
         "time": (
             short_duration(HOUR_S * predicted.hours),
-            (f"{setup.steps:,} steps in all" if setup.steps else length) + pauses,
+            (f"{setup.steps // predicted.division:,} steps in all" if setup.steps else length)
+            + pauses,
         ),
         "cost": (
             f"{sum(predicted.cost.values()):,.0f}",
@@ -271,6 +278,21 @@ def _show(predicted: Prediction) -> None:
     for name, (value, why) in rows.items():
         table.add_row(name, value, why)
     page().print(table)
+
+
+def _batch(predicted: Prediction) -> tuple[str, str]:
+    """How the batch is divided, and what that costs."""
+    whole = predicted.undivided
+    if whole is None:
+        return "the config's", "an `accumulation` is divided, which sends more, for a better model"
+
+    def num_bytes(run: Prediction) -> float:
+        return sum(run.syncer_bytes_s) * HOUR_S * run.hours
+
+    text = f"{_size(num_bytes(predicted))} of traffic in all. With divide_batch = false: "
+    text += f"{_size(num_bytes(whole))}, {short_duration(HOUR_S * whole.hours)}"
+    cost = sum(whole.cost.values())
+    return f"1/{predicted.division} of the config's", text + (f", cost {cost:,.0f}" if cost else "")
 
 
 def _why_that_long(predicted: Prediction) -> str:

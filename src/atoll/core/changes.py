@@ -16,7 +16,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.plans import WHOLE, SitePlan, Slice
+from atoll.core.plans import WHOLE, BatchSlice, SitePlan
 from atoll.core.scaling import Scaling, scaled_rate
 from atoll.core.syncer.causes import enumerated
 
@@ -30,7 +30,7 @@ class SiteChanges:
     """A site's plan, and what the run has told it. `run_steps` are steps of the config."""
 
     plan: SitePlan
-    part: Slice
+    part: BatchSlice
     scaling: Scaling
     run_steps: int
     num_sites: int

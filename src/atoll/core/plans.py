@@ -105,7 +105,7 @@ def division_of(accumulation: int, num_sites: int) -> int:
     return max(b for b in range(1, num_sites + 1) if accumulation % b == 0)
 
 
-class Slice(NamedTuple):
+class BatchSlice(NamedTuple):
     """A site's part of every batch, from 0 to 1."""
 
     start: float = 0.0
@@ -127,7 +127,7 @@ class Slice(NamedTuple):
         return batch[start:stop]
 
 
-WHOLE = Slice()
+WHOLE = BatchSlice()
 
 
 def length_of(plans: Iterable[SitePlan], size_of: Callable[[SitePlan], int]) -> int:

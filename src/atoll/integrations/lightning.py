@@ -23,7 +23,7 @@ from atoll.integrations.auto import own_files
 from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
 from atoll.integrations.trainers import (
     IS_OFFLOADED,
-    Division,
+    BatchDivision,
     check_invite,
     clipping_of,
     close_with_merged_model,
@@ -215,7 +215,7 @@ def _obstacle_in(trainer: Trainer) -> str:
     return IS_OFFLOADED if is_on_host and strategy.root_device.type != "cpu" else ""
 
 
-def _plan_of(trainer: Trainer, config_steps: int, division: Division) -> SitePlan:
+def _plan_of(trainer: Trainer, config_steps: int, division: BatchDivision) -> SitePlan:
     """What the config says, once its accumulation is divided."""
     steps, epochs = config_steps * division.b, 0.0
     if config_steps not in (0, trainer.max_steps):

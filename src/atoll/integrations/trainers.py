@@ -57,21 +57,21 @@ def with_default_checkpoint(folder: str, options: SiteOptions) -> SiteOptions:
     return replace(options, checkpoint=Path(folder, "_atoll"))
 
 
-class Division(NamedTuple):
+class BatchDivision(NamedTuple):
     """By how much a site divides its config's accumulation; if it doesn't, perhaps why."""
 
     b: int = 1
     why_whole: str = ""
 
 
-def division_in(terms: RunTerms, accumulation: int, obstacle: str = "") -> Division:
+def division_in(terms: RunTerms, accumulation: int, obstacle: str = "") -> BatchDivision:
     """How to divide a trainer's batch. `obstacle` is the trainer's own reason not to, if any."""
     if not terms.divide_batch or terms.protocol.M == 1:
-        return Division()
+        return BatchDivision()
     if obstacle or has_rl_package():
-        return Division(1, obstacle or IS_RL)
+        return BatchDivision(1, obstacle or IS_RL)
     b = division_of(accumulation, terms.protocol.M)
-    return Division(b, NO_DIVISOR.format(accumulation) if b == 1 else "")
+    return BatchDivision(b, NO_DIVISOR.format(accumulation) if b == 1 else "")
 
 
 def leave_if_told(learner: Learner) -> None:

@@ -33,7 +33,7 @@ from atoll.integrations.shared_rows import divide_rows, step_rows_of
 from atoll.integrations.trainers import (
     IS_OFFLOADED,
     IS_RL,
-    Division,
+    BatchDivision,
     check_invite,
     clipping_of,
     close_with_merged_model,
@@ -77,7 +77,7 @@ class AtollCallback(TrainerCallback):
         """The Trainer, if it has made its scheduler itself, and so can make another."""
         self._own_steps = self._scheduled_steps = 0
         """The length in the config, and the one that the scheduler was made for."""
-        self._division = Division()
+        self._division = BatchDivision()
         self._divided_steps = 0
         """The config's length in steps with the divided batch."""
         self._changes = ExitStack()

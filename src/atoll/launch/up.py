@@ -782,6 +782,7 @@ class Launch:
             status["health"]["why"] = under_up(status["health"]["why"], self.repeat)
         self.progress.status = status or self.progress.status
         self._news.show_warnings(SYNCER, status.get("warnings", ()))
+        self._news.show_warnings("run", status.get("late_loops", ()))
         if self.has_ended and not had_ended:
             self._polled_s.clear()  # sites that are starting get stopped, so see which still are
         for at, kind, who, what in status.get("events", ()):

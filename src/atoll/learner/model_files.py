@@ -1,4 +1,4 @@
-"""Collects what transformers, PEFT or sentence-transformers needs to load a model, except weights.
+"""Collects what transformers, PEFT, diffusers or sentence-transformers needs, except the weights.
 
 No library is imported unless the model uses it. A model that none of them could load completely
 has no files, so that its export doesn't look like one of theirs.
@@ -79,7 +79,8 @@ def _library_files(
         if _is_sentence_model(inside):
             stored = _save_sentence_layers(inside, made)
             inside, tokenizer = inside[0].auto_model, getattr(inside[0], "processor", tokenizer)
-        stored[""] = _save_configs(inside, made)
+        save_configs = _save_diffusers_configs if _is_diffusers_model(inside) else _save_configs
+        stored[""] = save_configs(inside, made)
         if tokenizer is not None:
             with _optional("the tokenizer"):
                 tokenizer.save_pretrained(made)
@@ -143,6 +144,21 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
     return stored
 
 
+def _save_diffusers_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
+    """The same for diffusers. A pipeline finds its LoRA under the name of the part that has it."""
+    stored = dict(model.state_dict(keep_vars=True))
+    model.save_config(made)
+    if not hasattr(model, "peft_config"):
+        return stored
+    from peft import get_peft_model_state_dict
+
+    adapter = next(iter(model.peft_config))
+    model.peft_config[adapter].save_pretrained(made)
+    stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
+    part = "unet" if "UNet" in type(model).__name__ else "transformer"
+    return {f"{part}.{name}": tensor for name, tensor in stored.items()}
+
+
 def _save_sentence_layers(model: Any, made: Path) -> dict[str, Mapping[str, Tensor]]:
     """Save the settings of a sentence-transformers model, whose own `save` would also write all
     weights. Returns the tensors of each layer after the transformer, by folder.
@@ -175,9 +191,12 @@ def _hub_name(name_or_path: str) -> str:
 
 def _can_save(module: nn.Module) -> bool:
     # Go by class: wrappers forward attributes such as `config` to the model that they wrap.
-    return (
-        _is_a(module, "PreTrainedModel") or _is_a(module, "PeftModel") or _is_sentence_model(module)
-    )
+    is_transformer = _is_a(module, "PreTrainedModel") or _is_a(module, "PeftModel")
+    return is_transformer or _is_diffusers_model(module) or _is_sentence_model(module)
+
+
+def _is_diffusers_model(module: nn.Module) -> bool:
+    return _is_a(module, "ModelMixin") and _is_a(module, "ConfigMixin")
 
 
 def _is_sentence_model(module: nn.Module) -> bool:

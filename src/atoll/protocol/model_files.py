@@ -1,6 +1,6 @@
 """The files that a model needs in addition to its weights, such as configuration and tokenizer.
 
-A learner with a model from transformers, PEFT or sentence-transformers uploads them once. The
+A learner with a model from one of Hugging Face's libraries uploads them once. The
 syncer stores them with the run, and `atoll export` writes them next to the weights. For any other
 model, there are only the dtypes of its tensors.
 
@@ -84,6 +84,12 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The class that loads the model, or `AutoModel` if the configuration names none."""
         names = _read(self.texts.get("config.json", ""), _Config).architectures or ()
         return next((name for name in names if name.isidentifier()), ANY)
+
+    @property
+    def diffusers_class(self) -> str:
+        """The class of diffusers that loads the model; empty if it isn't theirs."""
+        name = _read(self.texts.get("config.json", ""), _Config).diffusers_class
+        return name if name.isidentifier() else ""
 
     @property
     def sentence_class(self) -> str:
@@ -180,6 +186,7 @@ def _cleaned(plain: Any) -> Any:
 class _Config(msgspec.Struct):
     architectures: list[str] | None = None
     model_type: str = ""
+    diffusers_class: str = msgspec.field(default="", name="_class_name")
     id2label: dict[str, Any] | None = None
 
 

@@ -37,6 +37,7 @@ from atoll.runs.run_folder import whole_folder
 SHARD_BYTES = 2 * 10**9
 """The most that one file of weights holds, unless a single tensor is larger."""
 WHOLE, ADAPTER, PARTIAL = "model", "adapter_model", "trained_only"
+DIFFUSERS_WHOLE, DIFFUSERS_LORA = "diffusion_pytorch_model", "pytorch_lora_weights"
 """The names of the weights, without `.safetensors`."""
 NUM_RESTARTS = 2
 """How often an export starts again because the run has moved on."""
@@ -135,8 +136,11 @@ def _write_files(
     has_library = "config.json" in files.texts or files.is_adapter
     tensors: Named = parameters.tensors.items()
     stem = ADAPTER if files.is_adapter else WHOLE
+    if files.diffusers_class:
+        stem = DIFFUSERS_LORA if files.is_adapter else DIFFUSERS_WHOLE
     if frozen and not files.is_adapter:
-        if partial or not (has_library or base):  # nothing is known about an own model's base
+        knows_base = base or (has_library and not files.diffusers_class)
+        if partial or not knows_base:
             stem = PARTIAL
         else:  # the base model first, so that a wrong one is noticed early
             tensors = chain(frozen_tensors(frozen, files.base, base), tensors)
@@ -162,6 +166,9 @@ def _write_files(
 
     if stem == ADAPTER:  # PEFT can't load shards
         _write_weights(folder / f"{ADAPTER}.safetensors", dict(outside_layers()))
+    elif stem == DIFFUSERS_LORA:
+        lora = dict(outside_layers())
+        _write_weights(folder / f"{stem}.safetensors", lora, _lora_metadata(files, lora))
     else:
         _write_shards(folder, stem, outside_layers())
     for name, layer in layers.items():
@@ -174,6 +181,14 @@ def _write_files(
     return readme, Exported(loader, stem == PARTIAL)
 
 
+def _lora_metadata(files: ModelFiles, lora: Mapping[str, Tensor]) -> dict[str, str]:
+    """The adapter's settings as diffusers stores them. Without them, it would guess alpha."""
+    part = next(iter(lora)).partition(".")[0]
+    settings = json.loads(files.texts["adapter_config.json"])
+    named = {f"{part}.{key}": value for key, value in settings.items()}
+    return {"lora_adapter_metadata": json.dumps(named)}
+
+
 def _readme(files: ModelFiles, stem: str, base: str) -> tuple[str, str]:
     """The README for a library's model, and the call that loads it."""
     found = [loads for name, loads in PROCESSORS.items() if name in files.texts]
@@ -181,7 +196,11 @@ def _readme(files: ModelFiles, stem: str, base: str) -> tuple[str, str]:
     if "feature_extractor_type" in files.texts.get("preprocessor_config.json", ""):  # for audio
         processor = processor.replace("AutoImageProcessor", "AutoFeatureExtractor")
     if stem == PARTIAL:
-        readme, loader = README_PARTIAL, ""
+        readme, loader = README_OWN if files.diffusers_class else README_PARTIAL, ""
+    elif stem == DIFFUSERS_LORA:
+        readme, loader = README_DIFFUSERS_LORA, "load_lora_weights"
+    elif stem == DIFFUSERS_WHOLE:
+        readme, loader = README_DIFFUSERS, f"{files.diffusers_class}.from_pretrained"
     elif files.sentence_class:
         readme, loader = README_SENTENCES, files.sentence_class
     elif stem == ADAPTER:
@@ -219,9 +238,11 @@ def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
     _write_json(folder / f"{stem}.safetensors.index.json", index)
 
 
-def _write_weights(path: Path, tensors: dict[str, Tensor]) -> None:
+def _write_weights(
+    path: Path, tensors: dict[str, Tensor], metadata: Mapping[str, str] = {}
+) -> None:
     try:
-        save_file(tensors, path, {"format": "pt"})
+        save_file(tensors, path, {"format": "pt", **metadata})
     except SafetensorError as error:  # disk errors are wrapped in this
         raise SettingsError(f"can't write the weights ({error}): use another --out") from error
     # safetensors makes the file private. Use the umask instead, as the new folder did.
@@ -283,6 +304,33 @@ Trained with Atoll:
 import sentence_transformers
 
 model = sentence_transformers.{loader}("path/of/this/folder")
+```
+
+`atoll.json` records the run and the version of the model.
+"""
+README_DIFFUSERS = """\
+# {run}
+
+Trained with Atoll. These are the trained weights, not a moving average of them:
+
+```python
+import diffusers
+
+model = diffusers.{loader}("path/of/this/folder")
+```
+
+`atoll.json` records the run and the version of the model.
+"""
+README_DIFFUSERS_LORA = """\
+# {run}
+
+A LoRA, trained with Atoll. Load it into the pipeline that it was trained for:
+
+```python
+import diffusers
+
+pipeline = diffusers.DiffusionPipeline.from_pretrained("{base}")
+pipeline.{loader}("path/of/this/folder", weight_name="pytorch_lora_weights.safetensors")
 ```
 
 `atoll.json` records the run and the version of the model.

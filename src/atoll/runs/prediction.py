@@ -20,6 +20,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta
 
 from atoll.core.pace import Pace
+from atoll.core.plans import division_of
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
@@ -54,7 +55,7 @@ class Site:
 
     name: str
     step_s: Positive
-    """Seconds per optimizer step."""
+    """Seconds per optimizer step, with the config's whole batch."""
     step_tokens: Count = 1_000_000
     up_mbit_s: Amount = 1000.0
     down_mbit_s: Amount = 1000.0
@@ -123,6 +124,8 @@ class Setup:
     tokens: Annotated[int, Meta(ge=0)] = 0
     steps: Annotated[int, Meta(ge=0)] = 0
     """Of all sites together, like a run file's `budget_steps`. They have the largest batch."""
+    accumulation: Count = 1
+    """The config's gradient accumulation, which the sites divide."""
     money: Amount = 0.0
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
@@ -192,6 +195,10 @@ class Prediction:
     """How long it takes until version 0 is saved, and all sites train."""
     tau: int = 2
     """The steps from a fragment's call to the install of its new version."""
+    division: int = 1
+    """b. `setup` has the steps of a site whose batch is divided by this."""
+    undivided: Prediction | None = None
+    """If b isn't 1: the same run with `divide_batch = false`."""
 
     @property
     def rule(self) -> Rule:
@@ -626,6 +633,18 @@ def _island_of(site: Site, run: Prediction) -> Island:
 
 def predict(setup: Setup) -> Prediction:
     """What a run with default settings will do on these links."""
+    whole, b = _played(setup), division_of(setup.accumulation, len(setup.sites))
+    if b == 1:
+        return whole
+    sites = tuple(
+        replace(site, step_s=site.step_s / b, step_tokens=math.ceil(site.step_tokens / b))
+        for site in setup.sites
+    )
+    divided = _played(replace(setup, sites=sites, steps=b * setup.steps))
+    return replace(divided, division=b, undivided=whole)
+
+
+def _played(setup: Setup) -> Prediction:
     shortest = _at_its_shortest(setup)
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
     pace = played.pace

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
 import pytest
 
 from atoll.core import events as ev
+from atoll.core.plans import SitePlan, division_of
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
 from atoll.core.settings import SettingsError
 from atoll.simulator.payload import Payload
@@ -19,12 +19,11 @@ class Loops(Payload):
     def __init__(self) -> None:
         super().__init__()
         self.kinds: dict[str, str] = {}
+        self.plans: dict[str, SitePlan] = {}
         self.batches: dict[str, int] = {}
-        self.losses: dict[str, float] = {}
-        self.noise, self.dice = 0.05, random.Random(0)
 
-    def figures(self, learner: str) -> dict[str, float]:
-        return {"loss": self.losses.get(learner, 2.0) + self.dice.gauss(0, self.noise)}
+    def plan(self, learner: str) -> SitePlan | None:
+        return self.plans.get(learner)
 
     def training(self, learner: str) -> str:
         return self.kinds.get(learner, FINE_TUNE)
@@ -40,10 +39,10 @@ def started(*paces_s: float, **run: Any) -> tuple[Run, Loops]:
 
 
 def factor(run: Run) -> float:
-    """The factor that the status gives, and that every living site has heard."""
-    told = {node.core.state.rate_factor for node in run.world.learners.values() if node.alive}
-    assert told == {run.syncer.status()["rate_factor"]}
-    return told.pop()
+    """The factor that every living site has heard."""
+    nodes = [node for node in run.world.learners.values() if node.alive]
+    (told,) = {node.core.state.scaling.rate_factor for node in nodes}
+    return told
 
 
 @pytest.mark.slow
@@ -86,6 +85,26 @@ def test_factor_follows_a_site_that_dies_and_returns_but_not_one_that_evaluates(
     assert factor(run.go(15)) == 2.8
 
 
+@pytest.mark.parametrize(
+    ("accumulation", "together", "alone"),
+    [(8, (1.4, 1), 0.5), (6, (1.62, 1.3), 0.58), (2, (1.98, 2), 0.71), (7, (2.8, 4), 1)],
+)
+def test_divided_batch_has_a_lower_factor_and_the_configs_length(
+    accumulation: int, together: tuple[float, float], alone: float
+) -> None:
+    run, loops = started(1, 1, 1, 1, budget_tokens=0)
+    b = division_of(accumulation, 4)
+    plan = SitePlan(1000 * b, data="same", step_size=accumulation // b, division=b)
+    loops.plans = dict.fromkeys("abcd", plan)
+    assert run.go(10)["a"].core.state.scaling[:2] == together
+    assert run["a"].core.state.budget == 1000
+    assert run["a"].core.state.done == pytest.approx(4 * 10 / b / 1000, rel=0.3)
+    assert {run[name].core.state.seat for name in "abcd"} == {0, 1, 2, 3}
+    for name in "bcd":
+        run[name].kill()
+    assert run.go(15)["a"].core.state.scaling[:2] == (alone, 1)
+
+
 def test_guests_use_the_factor_but_do_not_change_it() -> None:
     run, loops = started(1, 1, 1, 1)
     loops.kinds["d"] = REWARDS
@@ -96,13 +115,12 @@ def test_guests_use_the_factor_but_do_not_change_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [UNCHECKED, REWARDS, "", "from_the_future"])
-def test_one_unchecked_site_keeps_the_run_unscaled_and_is_named(kind: str) -> None:
+def test_one_unchecked_site_keeps_the_run_unscaled(kind: str) -> None:
     run, loops = started(1, 1, 1)
     run.go(10)["c"].kill()
     loops.kinds["c"] = kind
     run["c"].revive()
     assert factor(run.go(30)) == 1.0
-    assert "because c " in run.syncer.status()["scaling"]
 
 
 def test_new_model_stays_unscaled_when_all_sites_resume_from_checkpoints() -> None:
@@ -123,38 +141,6 @@ def test_restarted_syncer_keeps_the_factor() -> None:
     run.go(20).world.syncer.kill()
     run.go(5).world.syncer.start()
     assert factor(run.go(20)) == 2.8
-
-
-@pytest.mark.slow
-def test_factor_is_halved_for_good_when_the_loss_rises_at_most_sites() -> None:
-    run, loops = started(1, 1, 1, 1, data="alike")
-    run.go(40)
-    loops.losses = {"a": 3.0, "b": 3.0}
-    assert factor(run.go(20)) == 2.8
-    loops.losses["c"] = 3.0
-    run.until(lambda: run.syncer.state.rate_factor < 2.8, 8)
-    loops.losses = {}
-    run.go(2).world.syncer.kill()
-    run.go(5).world.syncer.start()
-    assert factor(run.go(60)) == 1.4
-    assert "the loss rose" in run.syncer.status()["scaling"]
-
-
-@pytest.mark.parametrize(("setting", "expected"), [("auto", 1.0), (2.0, 2.0)])
-def test_loss_that_stays_high_ends_the_scaling_unless_it_is_fixed(
-    setting: object, expected: float
-) -> None:
-    run, loops = started(1, 1, 1, 1, rate_factor=setting)
-    run.until(lambda: all(node.step for node in run.world.learners.values()))
-    loops.losses = dict.fromkeys("abcd", 6.0)
-    assert factor(run.go(15)) == expected
-
-
-@pytest.mark.slow
-def test_noisy_loss_is_not_taken_for_a_rise() -> None:
-    run, loops = started(1, 1)
-    loops.noise = 0.4
-    assert factor(run.go(1000)) == 1.4
 
 
 @pytest.mark.parametrize(("paces_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])

@@ -34,6 +34,8 @@ if __name__ == "__main__":
     parser.add_argument("--data", choices=PARTS, default="all")
     args = parser.parse_args()
     module, data = Module(), TensorDataset(*examples(4096, args.data, 1))
-    trainer = lightning.Trainer(max_steps=800, default_root_dir=args.output_dir)
+    trainer = lightning.Trainer(
+        max_steps=400, accumulate_grad_batches=2, default_root_dir=args.output_dir
+    )
     trainer.fit(module, DataLoader(data, 32, shuffle=True))
     save_file(module.state_dict(), args.output_dir / "model.safetensors")

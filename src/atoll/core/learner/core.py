@@ -57,7 +57,7 @@ from atoll.core.learner.state import (
     Holding,
     LearnerState,
 )
-from atoll.core.plans import Slice
+from atoll.core.plans import BatchSlice
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.scaling import Scaling
 from atoll.core.settings import ProtocolSettings
@@ -439,7 +439,7 @@ class LearnerCore:
         state.paced_steps, state.initial_digest = news.period, news.initial_digest
         state.coding, state.lease_items = news.coding, news.lease_items
         state.scaling = Scaling(news.rate_factor, news.momentum_power, news.rate_limit)
-        state.part, state.seat = Slice(news.slice_start, news.slice_stop), news.seat
+        state.part, state.seat = BatchSlice(news.slice_start, news.slice_stop), news.seat
         state.is_asked_for_initial = news.initialise and not state.begun
         state.merged, state.budget, state.in_steps = news.merged, news.budget, news.in_steps
         state.done = max(news.done, news.merged / news.budget)  # Atoll 0.4 only sends the second

@@ -21,7 +21,7 @@ from atoll.core.events import NEVER, DataTaken, LinkMeasured
 from atoll.core.ids import USUAL, Coding, CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import Position
-from atoll.core.plans import WHOLE, SitePlan, Slice
+from atoll.core.plans import WHOLE, BatchSlice, SitePlan
 from atoll.core.scaling import Scaling
 
 APART = "apart"
@@ -180,7 +180,7 @@ class LearnerState:
     plan: SitePlan | None = None
     training: str = ""
     scaling: Scaling = field(default_factory=Scaling)
-    part: Slice = WHOLE
+    part: BatchSlice = WHOLE
     seat: int = 0
     """For these three, see `News`."""
     warning: str = ""

@@ -27,7 +27,7 @@ this round from a's side.
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
-    scaling.py   the learning rate      with rising_loss.py (whether it is too high)
+    scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
     leases.py    who trains on what     with loops.py (slices, for loops that we don't know)
     news.py      what learners are told

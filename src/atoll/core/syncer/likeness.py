@@ -30,6 +30,8 @@ MARGINS = {4: 0.4, 16: 0.1}
 """How far the mean of so many losses may be above the lowest site's, times (1 + that site's loss).
 A few losses show a large gap quickly, and more show a small one."""
 KEPT = max(MARGINS) + LAG_STEPS
+RECENT = 32
+"""How many losses `RecentLosses` keeps."""
 WATCHED_SHARE = 0.2
 """A site's first `KEPT` losses are judged, and later ones for this share of the run."""
 SURE = 4.0
@@ -82,6 +84,23 @@ class Signs:
             if len(gaps) >= count and mean_of(gaps[-count:]) > allowed:
                 return True
         return False
+
+
+@dataclass(slots=True)
+class RecentLosses:
+    """One site's latest losses. Unlike `Signs`, these are kept up for the whole run."""
+
+    losses: list[float] = field(default_factory=list)
+
+    def add(self, loss: float) -> None:
+        """Note a reported loss, unless it repeats the last."""
+        if loss not in self.losses[-1:]:
+            self.losses = [*self.losses, loss][-RECENT:]
+
+    @property
+    def recent(self) -> float:
+        """The mean of the last few; 0 until there are some."""
+        return mean_of(self.losses[-8:]) if len(self.losses) >= min(MARGINS) else 0.0
 
 
 def mean_of(values: list[float]) -> float:

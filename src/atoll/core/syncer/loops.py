@@ -26,7 +26,7 @@ from collections.abc import Sequence
 
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
-from atoll.core.plans import WHOLE, SitePlan, Slice
+from atoll.core.plans import BatchSlice, SitePlan
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -43,8 +43,8 @@ CLEAR_GAIN = 1.1
 EXPECTED = ""
 """Stands for a site that hasn't come yet."""
 IS_LATE = (
-    "its loop has started after the others. The run won't wait for it, so its script may be ended "
-    "before its last lines"
+    "{} has started its loop after the other sites. The run won't wait for it, so its script may "
+    "be ended before its last lines"
 )
 
 
@@ -56,7 +56,7 @@ def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) ->
     if state.phase == ENDED or not is_under_way:
         arrival = FIRST
     elif name in (*loops.on_time, *loops.late) or state.now_s >= loops.began_s + run.max_away_s:
-        arrival, member.warning = LATE, IS_LATE
+        arrival = LATE
     else:
         arrival = ON_TIME
     fields = {"learner": name, "arrival": arrival, "at_s": str(state.now_s)}
@@ -76,6 +76,11 @@ def rate_limit(state: SyncerState, member: Member) -> float:
     leaders = [other for other in _members(state) if other.name not in state.loops.late]
     rates = [other.said.figures.get(RATE, NO_LIMIT) for other in leaders if other.state != AWAY]
     return min(NO_LIMIT, max([0.0, *rates])) if rates or state.loops.finished else NO_LIMIT
+
+
+def warning_for(state: SyncerState, name: str) -> str:
+    """What to say about a site that is late."""
+    return IS_LATE.format(name) if name in state.loops.late else ""
 
 
 def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
@@ -103,11 +108,11 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         old = [loops.slice_of(name) for name in crew]
         if not is_timed or _longest_s(old, costs_s) < CLEAR_GAIN * _longest_s(slices, costs_s):
             return
-    loops.crew = crew
-    for member, part in zip(members, slices or [WHOLE] * len(members), strict=False):
+    before = [loops.slice_of(member.name) for member in members]
+    loops.crew, loops.slices = crew, slices
+    for member, part in zip(members, before, strict=True):
         if member.step and part != loops.slice_of(member.name):
             member.timed_step, member.timed_s = member.step + PREFETCHED_STEPS, NEVER
-    loops.slices = slices
     out.notify(state.roster.members)
 
 
@@ -158,11 +163,11 @@ def _cost_s(state: SyncerState, member: Member) -> float:
     return max(1, loop_steps) * step_s / state.loops.slice_of(member.name).size
 
 
-def _longest_s(slices: Sequence[Slice], costs_s: Sequence[float]) -> float:
+def _longest_s(slices: Sequence[BatchSlice], costs_s: Sequence[float]) -> float:
     return max(part.size * cost_s for part, cost_s in zip(slices, costs_s, strict=True))
 
 
-def _slices_for(costs_s: Sequence[float], plans: Sequence[SitePlan]) -> list[Slice]:
+def _slices_for(costs_s: Sequence[float], plans: Sequence[SitePlan]) -> list[BatchSlice]:
     """Deal out a batch in pairs of rows, each to the site that would be done first.
 
     If the batch is too small for all sites, their slices overlap, and add up to more.
@@ -182,6 +187,6 @@ def _slices_for(costs_s: Sequence[float], plans: Sequence[SitePlan]) -> list[Sli
     for count in pairs:
         if start + count > num_pairs:
             start = 0
-        slices.append(Slice(start / num_pairs, (start + count) / num_pairs))
+        slices.append(BatchSlice(start / num_pairs, (start + count) / num_pairs))
         start += count
     return slices

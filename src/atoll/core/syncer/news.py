@@ -35,7 +35,7 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, progress, scaling
+from atoll.core.syncer import ending, loops, progress, scaling
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import link_warnings
 from atoll.core.syncer.leases import Lease
@@ -66,6 +66,7 @@ def news_for(
     leases = [_granted(lease) for lease in unused if lease.changed > heard]
     skipped, length = state.skipped(run), state.length(run)
     warning = member.warning or _link_warning(state, member)
+    warning = warning or loops.warning_for(state, member.name)
     scaled = scaling.of_member(state, run, member)
     part, site = state.loops.slice_of(member.name), state.sites.get(member.name)
     return msg.News(

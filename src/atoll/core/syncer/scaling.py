@@ -21,9 +21,6 @@ the config's rate.
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
 
-**If the loss rises** at most of the sites (`rising_loss.py`), the factor is halved for the rest of
-the run, and again if that isn't enough. It never falls below 1.
-
 Only fine-tunes are scaled, and only with optimizers for which that has been measured. A new model
 has large outer steps instead (docs/decisions/0063).
 """
@@ -33,7 +30,6 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import total
-from atoll.core.reasons import Reason
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import loops, shares
@@ -57,9 +53,6 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     state.scaled_s = state.now_s
     if state.phase not in (INITIAL, TRAINING):
         return
-    if run.rate_factor == "auto" and state.rate_factor > 1 and _has_loss_risen(state):
-        fields = {"factor": str(max(1.0, round(state.rate_factor / 2, 1)))}
-        out.record("back_off", fields, Reason("back_off", "the loss has risen"), wait=False)
     was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state)
     if state.is_scaled != was_scaled:
         out.notify(state.roster.members)
@@ -96,17 +89,7 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
     if not state.is_scaled:
         return 1.0
     num_sites = min(MOST_SITES, _effective_sites(state, settings, run))
-    return max(1.0, min(state.highest_factor, round(FACTOR_PER_SITE * num_sites, 1)))
-
-
-def _has_loss_risen(state: SyncerState) -> bool:
-    """A single site may have a fault of its own, or a stretch of hard data."""
-    watches = [
-        state.sites[member.name].losses for member in _trusted(state) if member.state != AWAY
-    ]
-    reporting = [watch for watch in watches if watch.limit < math.inf]
-    num_risen = len([watch for watch in reporting if watch.has_risen])
-    return 2 * num_risen > len(reporting)
+    return max(1.0, round(FACTOR_PER_SITE * num_sites, 1))
 
 
 def _trusted(state: SyncerState) -> list[Member]:

@@ -58,8 +58,7 @@ from atoll.core.arithmetic import total
 from atoll.core.effects import Contribution, Merge
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.likeness import mean_of
-from atoll.core.syncer.rising_loss import NOISE_LOSSES
+from atoll.core.syncer.likeness import RECENT, mean_of
 from atoll.core.syncer.roster import BUSY, LIVE
 from atoll.core.syncer.state import TRAINING, Fragment, SyncerState, TrustedSite
 
@@ -399,9 +398,7 @@ def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 def bad_fit(state: SyncerState, run: RunSettings) -> str:
     """A warning if the model fits one site's own data much worse than another's."""
     sites = {
-        name: site
-        for name, site in expected(state).items()
-        if len(site.losses.losses) == NOISE_LOSSES
+        name: site for name, site in expected(state).items() if len(site.losses.losses) == RECENT
     }
     if run.likeness == "alike" or len({data_of(name, sites[name], run) for name in sites}) < 2:
         return ""
@@ -449,10 +446,13 @@ def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> di
     found = {}
     for name, site in sorted(state.sites.items()):
         data, plan = data_of(name, site, run), state.plans.get(name)
+        size = state.size_of(site) / state.config_step_size  # people count the config's steps
+        if state.loops.crew:
+            size *= state.loops.share_of(name)
         found[name] = Seen(
             data=data,
-            steps=site.steps * _relative_size(state, name),
-            counted=site.counted * _relative_size(state, name),
+            steps=site.steps * size,
+            counted=site.counted * size,
             passes=site.counted * plan.epochs / plan.steps if plan else 0.0,
             share=shares.get(data, 0.0),
         )

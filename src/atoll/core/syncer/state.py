@@ -5,8 +5,8 @@ The state consists of plain values that can be saved and restored. Records chang
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
 ended), `retired` and `gave_up` (a site won't be back), `grant` and `done` (leases), `phase`,
-`unlike` (see `shares.py`), `loop` (see `loops.py`), `back_off` (see `scaling.py`). When a life ends,
-its leases are freed without records of their own. `Rounds` handles the records of merges.
+`unlike` (see `shares.py`), `loop` (see `loops.py`). When a life ends, its leases are freed without
+records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
 its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
@@ -36,7 +36,7 @@ from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
-from atoll.core.plans import WHOLE, SitePlan, Slice, difference, length_of
+from atoll.core.plans import WHOLE, BatchSlice, SitePlan, difference, length_of
 from atoll.core.reasons import ENDED
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
@@ -46,9 +46,8 @@ from atoll.core.syncer.contributions import (
     credible_tokens,
 )
 from atoll.core.syncer.leases import DataPiece, LeaseBook
-from atoll.core.syncer.likeness import Signs
+from atoll.core.syncer.likeness import RecentLosses, Signs
 from atoll.core.syncer.quorum import Round
-from atoll.core.syncer.rising_loss import LossWatch
 from atoll.core.syncer.roster import LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
 
@@ -80,7 +79,7 @@ RECORDS = (
     "phase",
     "unlike",
     "loop",
-    "back_off",
+    "back_off",  # only Atoll 0.4 wrote this, and it changes nothing any more
 )
 """The kinds of records that `SyncerState.apply` knows."""
 
@@ -239,7 +238,7 @@ class TrustedSite:
     """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
     counted: float = 0.0
     signs: Signs = field(default_factory=Signs)
-    losses: LossWatch = field(default_factory=LossWatch)
+    losses: RecentLosses = field(default_factory=RecentLosses)
 
 
 @dataclass(slots=True)
@@ -253,9 +252,9 @@ class Loops:
     """When the last site that was on time joined."""
     crew: list[str] = field(default_factory=list)
     """The sites that divide each batch, in the order of their `slices`."""
-    slices: list[Slice] = field(default_factory=list)
+    slices: list[BatchSlice] = field(default_factory=list)
 
-    def slice_of(self, name: str) -> Slice:
+    def slice_of(self, name: str) -> BatchSlice:
         """A site's part of each batch."""
         return self.slices[self.crew.index(name)] if name in self.crew else WHOLE
 
@@ -389,8 +388,6 @@ class SyncerState:
     of this run, and can't tell that the model was new. This and the rest are for `scaling.py`."""
     is_scaled: bool = False
     rate_factor: float = 1.0
-    highest_factor: float = NEVER
-    """Finite once the loss has shown that the factor was too high."""
     scaled_s: float = 0.0
     """When the factor was last worked out."""
 
@@ -556,10 +553,6 @@ class SyncerState:
                 self.unlike_why, self.extra = fields["why"], int(fields["extra"])
             case "loop":
                 self._begin_loop(fields["learner"], fields["arrival"], float(fields["at_s"]))
-            case "back_off":
-                self.highest_factor = float(fields["factor"])
-                for site in self.sites.values():
-                    site.losses.losses = []  # judge the new factor by new losses
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
         name, process = fields["learner"], fields["process"]
@@ -611,8 +604,9 @@ class SyncerState:
             self.first_training = member.training
         site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
         plan = member.plan or SitePlan()
-        site.data, site.rows, site.step_size = plan.data, plan.rows, plan.step_size
-        site.division = plan.division
+        if member.plan is not None or self.phase != ENDED:  # or it only fetches the final model
+            site.data, site.rows = plan.data, plan.rows
+            site.step_size, site.division = plan.step_size, plan.division
         remember(self.sites, member.name, site)
         if member.plan is not None:
             self.loops_end_themselves = plan.ends_itself
@@ -623,7 +617,7 @@ class SyncerState:
             self.config_step_size = max(1, self.step_size, *sizes)
         if is_new:  # with its data in the model, others' losses may rise
             for other in self.sites.values():
-                other.losses = LossWatch()
+                other.losses = RecentLosses()
 
     def _find_seat(self, name: str) -> None:
         """A site keeps its seat, unless another has got it meanwhile."""

@@ -10,7 +10,7 @@ from atoll.core.events import NEVER
 from atoll.core.plans import ALL_FINISHED, ALL_TRAINED, SitePlan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, pacing, progress, scaling, shares
+from atoll.core.syncer import ending, loops, pacing, progress, scaling, shares
 from atoll.core.syncer.causes import enumerated, too_few_rounds
 from atoll.core.syncer.guests import has_trusted, limited, trusted_live
 from atoll.core.syncer.quorum import Round
@@ -58,6 +58,8 @@ class CoreStatus(TypedDict, total=False):
     """A warning if links leave a new model too few rounds."""
     changes: list[str]
     """What Atoll changes in the sites' training (`core/changes.py`)."""
+    late_loops: list[str]
+    """A warning for each site that the run won't wait for."""
     seen: dict[str, shares.Seen]
     shares_left_s: float | None
     """See `shares.left_s`."""
@@ -85,6 +87,13 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or pace
     )
     spent, length = state.skipped(run) + state.spent, state.skipped(run) + state.length(run)
+    final_tokens, share_trained = _final_tokens(state, run), progress.shown(state, run)
+    if state.loops_end_themselves and state.why.startswith(ALL_FINISHED):
+        length, final_tokens, share_trained = (
+            spent,
+            state.merged,
+            1.0,
+        )  # the length was only an estimate
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -103,17 +112,18 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "away": roster.count(AWAY),
         "trained": state.trained,
         "merged": state.merged,
-        "budget": _final_tokens(state, run),
+        "budget": final_tokens,
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else state.in_config_steps(spent, run),
         "budget_steps": 0 if run.budget_tokens else state.in_config_steps(length, run),
-        "share_trained": progress.shown(state, run),
+        "share_trained": share_trained,
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
         "few_rounds": too_few_rounds(state.pace),
         "changes": _changes(state, settings, run),
+        "late_loops": [loops.warning_for(state, name) for name in state.loops.late],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
         "leases_held": len(book.leases()),

@@ -57,6 +57,7 @@ WRAPPERS = (
     "DistributedDataParallel",
     "GradSampleModule",
     "OptimizedModule",
+    "TrainingTask",  # timm's
     "_FabricModule",
 )
 """Modules that only say how the model inside them runs."""
@@ -243,7 +244,7 @@ def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.
     for outer in owners[1:]:
         if _has_spare_copy(outer, trained):
             break
-        if not isinstance(outer, LISTS) and type(outer).__name__ not in WRAPPERS:
+        if not isinstance(outer, LISTS) and not _is_wrapper(outer):
             model = outer
     return model
 
@@ -261,9 +262,13 @@ def _has_spare_copy(outer: nn.Module, trained: set[int]) -> bool:
 
 
 def _form_of(module: nn.Module) -> tuple[type, list[torch.Size]]:
-    while type(module).__name__ in WRAPPERS:
+    while _is_wrapper(module):
         module = next(module.children())
     return type(module), [parameter.shape for parameter in module.parameters()]
+
+
+def _is_wrapper(module: nn.Module) -> bool:
+    return any(kind.__name__ in WRAPPERS for kind in type(module).__mro__)
 
 
 def _ids_in(module: nn.Module) -> set[int]:
