@@ -44,6 +44,8 @@ class OwnRowsFirst(IterableDataset[Any]):
 
 def divide_stream(loader: DataLoader[Any], seat: int, num_seats: int) -> None:
     """Make a loader read its stream in this site's order."""
+    if num_seats == 1:
+        return
     owner: Any = getattr(loader, "base_dataloader", loader)  # inside accelerate's loader
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # it deals rows to the processes
         owner = owner.dataset

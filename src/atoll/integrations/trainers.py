@@ -29,7 +29,7 @@ from atoll.protocol.invite import Invite, read_invite
 NUM_SAMPLED_ROWS = 16
 UNREADABLE = (
     "can't tell whether the sites have the same data (%s). Each reads all of its rows in its own "
-    "order, and the run is as long as one site's config. If their data differs, set --steps"
+    "order, and the run is as long as one site's config. If a trainer's data differs, set --steps"
 )
 IS_RL = "it seems to learn by reinforcement"
 IS_OFFLOADED = "its optimizer is offloaded, so more steps would cost much time"
@@ -141,7 +141,7 @@ def fingerprint(dataset: Any) -> tuple[int, str]:
         for index in range(0, num_rows, max(1, num_rows // NUM_SAMPLED_ROWS)):
             for piece in _bytes_of(dataset[index]):
                 digest.update(piece)
-    except (TypeError, KeyError, NotImplementedError) as error:
+    except (TypeError, LookupError, ValueError, NotImplementedError) as error:
         log.warning(UNREADABLE, error)  # or only its own sampler knows how to ask for rows
         return num_rows, ""
     finally:

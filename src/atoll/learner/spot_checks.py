@@ -49,7 +49,7 @@ COMPARE_EVERY = 64
 REST_STEPS = 16
 """Steps between two installs that are followed, unless the last one was overwritten."""
 NUM_PIECES, VALUES_PER_PIECE = 4, 1024
-NUM_WATCHED, WATCHED_VALUES = 2, 64
+NUM_WATCHED, WATCHED_VALUES = 3, 64
 """What is copied after every step."""
 FAR = 3.0
 """A value votes if the install moved it this many times as far as a step does."""
@@ -104,7 +104,7 @@ class SpotChecks:
         self._is_optimizer_idle = self._has_optimizer = bool(optimizers)
         self._followed: _Followed | None = None
         pieces = [piece for own in access.slices for piece in own if not piece.span.piece.is_buffer]
-        self._watched = sorted(pieces, key=lambda piece: piece.stop - piece.start)[-NUM_WATCHED:]
+        self._watched = Random(0).sample(pieces, min(NUM_WATCHED, len(pieces)))
         self._last_values: list[Tensor] = []
         self._votes = DeviceScalars()
         self._strikes = Counter[str]()
@@ -157,7 +157,7 @@ class SpotChecks:
         if not self._last_values:
             return False
         pairs = zip(self._last_values, self._watched_values(), strict=True)
-        return not any(torch.equal(last.to(now), now) for last, now in pairs)
+        return not all(torch.equal(last.to(now), now) for last, now in pairs)
 
     def _watched_values(self) -> Iterator[Tensor]:
         for piece in self._watched:

@@ -99,6 +99,30 @@ def test_restarted_site_helps_at_the_others_rate_and_is_not_waited_for() -> None
     assert scripts.finish() > 1.8 and run["b"].step < 60
 
 
+def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
+    scripts = Scripts(4, 4)
+    run = scripts.run
+    for name in "ab":
+        run.go(60)[name].kill()
+        run[name].revive()
+    limits = [run.go(20)[name].core.state.scaling.rate_limit for name in "ab"]
+    assert limits == [NO_LIMIT, pytest.approx(0.5, abs=0.1)]
+    scripts.finish()
+    assert run["a"].step >= NUM_STEPS > run["b"].step
+
+
+def test_only_a_longer_loop_reopens_the_run() -> None:
+    scripts = Scripts(1, 1)
+    scripts.finish()
+    run = scripts.run.go(10)
+    run["b"].revive()
+    assert run.go(10).syncer.state.phase == ENDED
+    scripts.plans = dict.fromkeys("ab", replace(PLAN, steps=2 * NUM_STEPS))
+    for name in "ab":
+        run[name].revive()
+    assert run.go(10).syncer.state.phase != ENDED and scripts.rows_of("a") == 16
+
+
 def test_sites_that_are_all_restarted_are_all_waited_for() -> None:
     scripts = Scripts(4, 4)
     run = scripts.run.go(60)

@@ -27,7 +27,7 @@ from collections.abc import Sequence
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.plans import BatchSlice, SitePlan
-from atoll.core.reasons import ENDED, Reason
+from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.journal import Journal
@@ -49,11 +49,13 @@ IS_LATE = (
 
 
 def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) -> None:
-    """A new process has joined with its loop. Note whether the run will wait for that loop."""
+    """A new process has joined. If it has a whole loop, note whether the run will wait for that."""
     loops, name = state.loops, member.name
+    if name not in [other.name for other in _members(state)]:
+        return
     others = [other for other in _members(state) if other is not member]
     is_under_way = any(other.state != AWAY for other in others) or {*loops.finished} - {name}
-    if state.phase == ENDED or not is_under_way:
+    if not is_under_way:
         arrival = FIRST
     elif name in (*loops.on_time, *loops.late) or state.now_s >= loops.began_s + run.max_away_s:
         arrival = LATE
@@ -71,11 +73,17 @@ def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
 
 def rate_limit(state: SyncerState, member: Member) -> float:
     """The highest rate that a site's schedule may have."""
-    if member.name not in state.loops.late:
+    loops = state.loops
+    if member.name not in loops.late:
         return NO_LIMIT
-    leaders = [other for other in _members(state) if other.name not in state.loops.late]
-    rates = [other.said.figures.get(RATE, NO_LIMIT) for other in leaders if other.state != AWAY]
-    return min(NO_LIMIT, max([0.0, *rates])) if rates or state.loops.finished else NO_LIMIT
+    training = [other for other in _members(state) if other.state != AWAY]
+    leaders = [other for other in training if other.name not in loops.late]
+    if not leaders and not loops.finished:  # all have been restarted, so the oldest loop leads
+        leaders = sorted(training, key=lambda other: other.incarnation)[:1]
+        if not leaders or leaders[0] is member:
+            return NO_LIMIT
+    rates = [leader.said.figures.get(RATE, NO_LIMIT) for leader in leaders]
+    return min(NO_LIMIT, max([0.0, *rates]))
 
 
 def warning_for(state: SyncerState, name: str) -> str:

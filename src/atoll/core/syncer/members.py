@@ -141,6 +141,10 @@ class Members:
         may_lengthen = self.state.phase != ENDED or self._has_grown(name, plan)
         if plan.steps and may_lengthen:
             fields["sets_length"] = "yes"
+        # A loop that somebody adds by hand doesn't change how the run ends.
+        has_length = self.run.budget or plan.steps
+        if plan.ends_itself or (self.state.loops_end_themselves and not has_length):
+            fields["whole_loops"] = "yes"
         if plan.data and plan.step_rows:
             fields["lease_items"] = str(lease_size(plan, self.settings.M))
             if self.run.share_skipped:  # the earlier run has read the first rows
@@ -254,10 +258,6 @@ class Members:
             text = f"the sites read {min(sizes):,} to {max(sizes):,} rows per step"
             self.out.note("rows", f"{text}, so the run counts in steps of {max(sizes):,}")
         self._let_in(member)
-        if is_new_process and name in state.sites and member.plan and member.plan.ends_itself:
-            loops.began(state, self.run, member, self.out)
-        loops.update(state, self.settings, self.run, self.out)
-        scaling.update(state, self.settings, self.run, self.out)  # in time for its first step
 
         # Its config and its data may change the run.
         length = state.length(self.run)
@@ -273,6 +273,12 @@ class Members:
             self._rounds.make_up_for_shares(state.unlike_why)
         if member.plan is not None:
             self._warn_about_config(member, member.plan, plan_before)
+
+        # In time for its first step.
+        if is_new_process and state.phase != ENDED:
+            loops.began(state, self.run, member, self.out)
+        loops.update(state, self.settings, self.run, self.out)
+        scaling.update(state, self.settings, self.run, self.out)
 
     def _replace(self, old: Member, process: str) -> None:
         """End a life, because another process has joined under its name."""

@@ -608,8 +608,6 @@ class SyncerState:
             site.data, site.rows = plan.data, plan.rows
             site.step_size, site.division = plan.step_size, plan.division
         remember(self.sites, member.name, site)
-        if member.plan is not None:
-            self.loops_end_themselves = plan.ends_itself
         # The unit never changes: the log has amounts in it. A late site doesn't reopen the run.
         if is_first or (self.step_size and self.phase != ENDED):
             self.step_size = max(other.step_size for other in self.sites.values()) or self.step_size
@@ -639,6 +637,8 @@ class SyncerState:
 
     def _follow_plan(self, name: str, plan: SitePlan, fields: dict[str, str]) -> None:
         """Take the run's length and its data from a site's config, as far as the record says so."""
+        if "guest" not in fields:
+            self.loops_end_themselves = "whole_loops" in fields
         if "sets_length" in fields:
             remember(self.plans, name, plan)
             self.planned_steps = length_of(self.plans.values(), self.size_of)
@@ -683,6 +683,7 @@ class SyncerState:
             self.proposed = ""
         if goes_on:  # the run has become longer
             self.stop_why, self.held_since_s, self.has_site_finished = "", NEVER, False
+            self.loops = Loops()
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 

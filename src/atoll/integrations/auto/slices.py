@@ -43,8 +43,8 @@ LEAST_ROWS_WITH_BATCH_NORM = 8
 TIMED_STEPS = range(20, 40)
 """The steps that are compared with the whole one. By then, prefetched batches are used up."""
 NOT_SHORTER = (
-    "a step with {:.0%} of the batch takes {:.2g} s, and took {:.2g} s with all of it, so slices "
-    f"save little time here. A larger batch may help, and {TURN_OFF}"
+    "steps take about as long with a slice as with the whole batch, so little time is saved. A "
+    f"larger batch may help, and {TURN_OFF}"
 )
 CRASHED = (
     "the command has crashed while it trained on slices of its batches. If it relies on their "
@@ -145,7 +145,7 @@ class Slicer:
             size, whole_s = self._learner.batch_slice.size, times_s[1] - times_s[0]
             sliced_s = median(times_s[step + 1] - times_s[step] for step in TIMED_STEPS)
             if size <= 0.5 and sliced_s > 0.9 * whole_s:
-                log.warning(NOT_SHORTER.format(size, sliced_s, whole_s))
+                log.warning(NOT_SHORTER)
 
     def warn_if_crashed(self) -> None:
         """Call this when the process exits."""
