@@ -24,11 +24,12 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import chdir
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
+from zlib import crc32
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -57,6 +58,7 @@ LORA = Script(
     "UNet2DConditionModel",
     tasks.lora_loss,
 )
+LARGE_BATCH = replace(LORA, words=LORA.words.replace("batch_size 4", "batch_size 20"))
 UNCONDITIONAL = Script(
     "train_unconditional.py --train_data_dir captioned --model_config_name_or_path unet "
     "--resolution 16 --train_batch_size 8 --num_epochs 6 --learning_rate 1e-3 --lr_warmup_steps 20 "
@@ -94,10 +96,10 @@ CASES = {
     "diffusers' LoRA, one site killed": Case(LORA, (0.05, 0.05), kills_after_steps=60),
     "timm": Case(TIMM),
     "timm, one site killed": Case(TIMM, kills_after_steps=100),
-    "timm, paced": Case(TIMM, (0.05, 0.05)),
-    "timm, paced, one site half as fast": Case(TIMM, (0.05, 0.1)),
     "transformers": Case(CLM),
     "diffusers' new model at four sites": Case(UNCONDITIONAL, (0, 0, 0, 0)),
+    "paced": Case(LARGE_BATCH, (0.05, 0.05)),
+    "paced, one site half as fast": Case(LARGE_BATCH, (0.05, 0.1)),
 }
 
 
@@ -114,7 +116,7 @@ def command_for(script: Script, scripts: Path, out: str) -> str:
 
 def alone(case: Case, scripts: Path) -> Path:
     """Train on one machine, unless that has been done. Returns the output folder."""
-    out = Path(f"alone-{case.script.model_class}-{case.row_s[0]}")
+    out = Path(f"alone-{crc32(case.script.words.encode())}-{case.row_s[0]}")
     if not out.exists():
         environment = os.environ | {"ROW_S": str(case.row_s[0])}
         words = shlex.split(command_for(case.script, scripts, out.name))

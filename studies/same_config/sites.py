@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -10,7 +11,7 @@ import torch
 from atoll.core import events as ev
 from atoll.core.plans import SitePlan, division_of
 from atoll.core.scaling import RATE
-from atoll.learner.scaled_steps import rate_of
+from atoll.learner.scaled_steps import rate_of, with_optimizers
 from atoll.simulator.network import Link
 from own_data.sites import LINK, Cell, Sites
 from own_data.tasks import Task
@@ -54,7 +55,8 @@ class Trainers(SameData):
     def plan(self, learner: str) -> SitePlan:
         steps, rows = self.task.budget_steps, self.task.batch_size
         b = self.division
-        return SitePlan(steps * b, data="same", step_size=rows // b, division=b)
+        plan = SitePlan(steps * b, data="same", step_size=rows // b, division=b)
+        return with_optimizers(plan, self.sites[learner].loop.optimizers, math.inf)
 
     def start(self, learner: str) -> None:
         super().start(learner)

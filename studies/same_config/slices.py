@@ -133,11 +133,8 @@ def main() -> None:
         results[label] = measured(task, make, batch_rows)
         print(label, results[label], flush=True)
 
-    for name, task in (
-        ("LoRA", Lora()),
-        ("BatchNorm", BatchNorm()),
-        ("contrastive", Contrastive()),
-    ):
+    tasks = {"LoRA": Lora(), "BatchNorm": BatchNorm(), "contrastive": Contrastive()}
+    for name, task in tasks.items():
         least_rows = 8 if name == "BatchNorm" else 2
         batch_rows = 16 if name == "LoRA" else BATCH_ROWS
         add(f"{name}, two sites", task, loops(2, 1, least_rows), batch_rows)

@@ -64,6 +64,8 @@ class SitePlan:
     batch_rows: int = 0
     """The rows in each batch of such a loop, if it can train on slices of at least `least_rows`."""
     least_rows: int = 0
+    is_sgd: bool = False
+    """Whether its optimizer's steps grow with the gradients, unlike Adam's."""
     is_stream: bool = False
     """This and the remaining fields are only shown to people (`changes.py`)."""
     ceiling: float = 0.0

@@ -55,7 +55,7 @@ from atoll.learner.optimizer_start import has_state, optimizer_start
 from atoll.learner.optimizer_watch import OptimizerWatch
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
-from atoll.learner.scaled_steps import ScaledSteps, has_ceiling, kind_of_training, rate_ceiling
+from atoll.learner.scaled_steps import ScaledSteps, kind_of_training, rate_ceiling, with_optimizers
 from atoll.learner.spot_checks import SpotChecks
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
@@ -167,9 +167,8 @@ def join(
     claims.discard(0)  # the address of every empty shard
     _close_earlier_learners(claims)
     ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
-    groups = [group for inner in local.optimizers for group in inner.param_groups]
-    if plan is not None and ceiling < inf and any(map(has_ceiling, groups)):
-        plan = replace(plan, ceiling=ceiling)
+    if plan is not None:
+        plan = with_optimizers(plan, local.optimizers, ceiling)
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model
     # With `params`, or with ZeRO, what is merged aren't the model's own parameters.

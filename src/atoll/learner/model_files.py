@@ -147,7 +147,7 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
 def _save_diffusers_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
     """The same for diffusers. A pipeline finds its LoRA under the name of the part that has it."""
     stored = dict(model.state_dict(keep_vars=True))
-    model.save_config(made)
+    (made / "config.json").write_text(model.to_json_string(), encoding="utf-8")
     if not hasattr(model, "peft_config"):
         return stored
     from peft import get_peft_model_state_dict

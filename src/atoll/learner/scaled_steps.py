@@ -23,6 +23,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from statistics import median
 from typing import Any
 
@@ -84,13 +85,21 @@ def rate_ceiling(layout: Layout) -> float:
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
 
 
+def with_optimizers(plan: SitePlan, optimizers: Sequence[Optimizer], ceiling: float) -> SitePlan:
+    """A plan with what the run has to know about scaling these optimizers."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    if not any(map(_has_ceiling, groups)):
+        return replace(plan, is_sgd=True)
+    return replace(plan, ceiling=ceiling if ceiling < math.inf else 0.0)
+
+
 def rate_of(optimizer: Optimizer) -> float:
     """The highest rate that its schedule has set. Reading a tensor would wait for the GPU."""
     rates = [group.get("lr") for group in optimizer.param_groups]
     return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
 
-def has_ceiling(group: dict[str, Any]) -> bool:
+def _has_ceiling(group: dict[str, Any]) -> bool:
     """Adam's and Muon's steps follow the rate alone. SGD's also depend on the gradient's size."""
     return "betas" in group or "ns_steps" in group
 
@@ -159,7 +168,7 @@ class ScaledSteps:
             return
         for group in self._optimizer.param_groups:
             if group.get("lr") is not None:
-                ceiling = self._ceiling if has_ceiling(group) else math.inf
+                ceiling = self._ceiling if _has_ceiling(group) else math.inf
                 self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * warmth)
             if "betas" in group and power > 1:
                 beta1, *others = group["betas"]

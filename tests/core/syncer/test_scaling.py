@@ -105,6 +105,12 @@ def test_divided_batch_has_a_lower_factor_and_the_configs_length(
     assert run.go(15)["a"].core.state.scaling[:2] == (alone, 1)
 
 
+def test_sgd_divides_its_factor_by_the_whole_division() -> None:
+    run, loops = started(1, 1, 1, 1)
+    loops.plans = dict.fromkeys("abcd", SitePlan(step_size=2, division=4, is_sgd=True))
+    assert factor(run.go(5)) == 0.7
+
+
 def test_guests_use_the_factor_but_do_not_change_it() -> None:
     run, loops = started(1, 1, 1, 1)
     loops.kinds["d"] = REWARDS

@@ -16,7 +16,8 @@ is its part of the trusted sites' tokens, which makes M the *effective* number o
     1, and three away      1.0   1       0.5
 
 A trainer's b is in its plan. With slices (`loops.py`), b is M. A whole loop on whole batches keeps
-the config's rate.
+the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller batch by sqrt(b),
+and SGD doesn't.
 
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
@@ -42,7 +43,7 @@ FACTOR_PER_SITE = 0.7
 MOST_SITES = 8
 """More sites don't raise the factor further, because nothing larger has been measured."""
 NOTICEABLE = 1.1
-"""The factor only changes by this ratio or more. Step times jitter, and each change is logged."""
+"""The factor only changes by this ratio or more. Step times jitter, and sites log each change."""
 EVERY_S = 1.0
 FEWEST_STEPS = 12
 """With fewer steps for each site, a fragment gets at most two rounds."""
@@ -70,7 +71,8 @@ def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
     factor, division = state.rate_factor, _division(state, member)
     num_sites = factor / FACTOR_PER_SITE if factor > 1 else 1.0
     if state.is_scaled and run.rate_factor == "auto":
-        factor = round(factor / math.sqrt(division), 2)
+        is_sgd = member.plan is not None and member.plan.is_sgd
+        factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
     return Scaling(factor, power, loops.rate_limit(state, member))
 

@@ -151,7 +151,7 @@ class AnyLoop:
         def report_step() -> None:
             # A loop may never call the model as a whole. Then every step counts the same.
             tokens = forwards.end_step() or 1
-            learner.show(**{RATE: rate_of(working[-1])})
+            learner.show(**{RATE: max(map(rate_of, working))})
             if not learner.step(tokens=tokens, loss=forwards.loss, applied=not self._num_skipped):
                 leave_if_told(learner)
                 last_lines.run_has_ended()
@@ -194,10 +194,9 @@ def _why_whole(model: nn.Module, draws: Draws | None) -> str:
         return IS_RL
     if draws is None or is_stream(draws.loader):
         return "the loop doesn't read one DataLoader whose rows can be chosen"
-    if draws.batch_rows < 2 * least_rows_for(model):
-        return (
-            f"a batch of {draws.batch_rows} can't give two slices of {least_rows_for(model)} rows"
-        )
+    least_rows = least_rows_for(model)
+    if draws.batch_rows < 2 * least_rows:
+        return f"a batch of {draws.batch_rows} can't give two slices of {least_rows} rows"
     return ""
 
 
