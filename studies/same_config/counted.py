@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from accelerate import DistributedType
 
 _, file, model_class, *sys.argv = sys.argv
 
@@ -25,5 +26,6 @@ def count(module: torch.nn.Module, _: Any, output: Any) -> None:
             print(num_rows, time.time(), time.process_time(), file=lines)
 
 
+DistributedType.TPU = DistributedType.XLA  # `run_clm_no_trainer.py` still uses the old name
 torch.nn.modules.module.register_module_forward_hook(count)
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -4,7 +4,7 @@
 
 The training and the merges are real, and Atoll's own cores decide what happens, in simulated time:
 a step takes as long as its rows need. Each figure is the share of one machine's gain in held-out
-loss, as the mean of three seeds. It takes ten minutes, and needs what `own_data/study.py` needs.
+loss, as the mean of three seeds. It takes five minutes, and needs what `own_data/study.py` needs.
 """
 
 from __future__ import annotations
@@ -27,11 +27,21 @@ from torch.optim import AdamW, Optimizer
 from atoll.core.scaling import NO_LIMIT
 from common import parser_of, write_results
 from own_data.sites import alone
-from own_data.tasks import Lora, Mlp, NewModel
+from own_data.tasks import Classifier, Mlp, NewModel
 from same_config.sites import WHOLE_STEP_S, Loops, SameData, Trainers
 
 SEEDS = (0, 1, 2)
 BATCH_ROWS, NUM_STEPS = 32, 200
+
+
+class Head(Classifier):
+    """A fine-tune: a new head on a frozen MiniLM."""
+
+    def optimizers(self, model: Any) -> list[Optimizer]:
+        return [AdamW(model[1:].parameters(), 1e-2, fused=True)]
+
+    def score(self, model: Any) -> float:
+        return float(cross_entropy(model(self.held_out[0]), self.held_out[1]))
 
 
 class BatchNorm(Mlp):
@@ -133,22 +143,21 @@ def main() -> None:
         results[label] = measured(task, make, batch_rows)
         print(label, results[label], flush=True)
 
-    tasks = {"LoRA": Lora(), "BatchNorm": BatchNorm(), "contrastive": Contrastive()}
+    tasks = {"head": Head(), "BatchNorm": BatchNorm(), "contrastive": Contrastive()}
     for name, task in tasks.items():
         least_rows = 8 if name == "BatchNorm" else 2
-        batch_rows = 16 if name == "LoRA" else BATCH_ROWS
-        add(f"{name}, two sites", task, loops(2, 1, least_rows), batch_rows)
-        add(f"{name}, one half as fast", task, loops(2, 2, least_rows), batch_rows)
+        add(f"{name}, two sites", task, loops(2, 1, least_rows))
+        add(f"{name}, one half as fast", task, loops(2, 2, least_rows))
         add(f"{name}, smallest slices", task, loops(2, 1, least_rows), 2 * least_rows)
-        add(f"{name}, restarted", task, restarted, batch_rows)
+        add(f"{name}, restarted", task, restarted)
         with patch("atoll.core.syncer.loops.rate_limit", lambda *_: NO_LIMIT):
-            add(f"{name}, restarted, at its own rate", task, restarted, batch_rows)
-        add(f"{name}, speeds of 4:1", task, loops(2, 4), batch_rows)
+            add(f"{name}, restarted, at its own rate", task, restarted)
+        add(f"{name}, speeds of 4:1", task, loops(2, 4))
         with (
             patch("atoll.core.syncer.contributions.weight_of", operator.mul),
             patch("atoll.core.syncer.rounds.weight_of", operator.mul),
         ):
-            add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4), batch_rows)
+            add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4))
     for factor in (1.0, 0.5):
         add(f"new model, lone survivor at {factor:g} times the rate", NewModel(), survivor(factor))
     if arguments.write:

@@ -91,7 +91,8 @@ def test_script_can_go_back_to_its_best_checkpoint() -> None:
 
 def test_moving_average_that_is_copied_into_the_model_is_saved_but_not_sent() -> None:
     """Its "average" is far from the trained weights, so sending it would ruin the run's model."""
-    script = SCRIPT.replace("for epoch in range(8)", "for epoch in (0, 1)")
+    uncounted = "epochs = [0, 1]\nwhile epochs and epochs.pop() >= 0"
+    script = SCRIPT.replace("for epoch in range(8)", uncounted)
     swap = "for weight in model.parameters():\n    weight.data.fill_(7)\ntorch.save({"
     assert up(script.replace("torch.save({", swap)) == 0
     assert command("down", "reef") == 0

@@ -21,7 +21,7 @@ from atoll.core.scaling import Scaling, scaled_rate
 from atoll.core.syncer.causes import enumerated
 
 HEADING = "what Atoll changes in this training"
-TURN_OFF = "[run] divide_batch = false turns this off"
+TURN_OFF = "[run] divide_batch = false in a run file turns this off"
 NOBODY_TO_SLICE_WITH = 'no other site is known to have the same data ([run] data = "alike")'
 
 
@@ -67,7 +67,7 @@ class SiteChanges:
     def _steps(self) -> str:
         plan = self.plan
         if plan.ends_itself:
-            return "the script's whole loop at each site, but the first step changes nothing"
+            return "the script's whole loop at each site, less its first update, at which it joins"
         if not self.run_steps:
             return "until the run's tokens are trained"
         steps_each = math.ceil(self.run_steps * plan.division / self.num_sites)

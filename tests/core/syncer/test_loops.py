@@ -178,6 +178,8 @@ def test_only_the_same_data_is_sliced(other: SitePlan, run: dict[str, str], rows
 def test_run_does_not_end_at_an_estimate_of_its_length(steps: int) -> None:
     scripts = Scripts(1, 1)
     scripts.plans = dict.fromkeys("ab", replace(PLAN, steps=steps))
+    status = scripts.run.go(30).syncer.status()
+    assert status["share_trained"] == status["share_done"] == (1 if steps else 0)
     scripts.finish()
     assert min(scripts.run["a"].step, scripts.run["b"].step) >= NUM_STEPS
 

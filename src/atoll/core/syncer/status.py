@@ -197,8 +197,7 @@ def _share_done(state: SyncerState, run: RunSettings) -> float:
         return run.done_before
     if state.why.startswith((ALL_FINISHED, ALL_TRAINED)):
         return 1.0
-    skipped = state.skipped(run)
-    return min(1.0, (skipped + state.spent) / (skipped + state.length(run)))
+    return progress.share_of(state.spent, state, run)
 
 
 def _downloading(state: SyncerState) -> str:

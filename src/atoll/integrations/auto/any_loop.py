@@ -44,8 +44,8 @@ T = TypeVar("T")
 MAX_SKIPPED = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
 FOUND = (
-    "found %s, trained by %s. Atoll doesn't know this training loop, so what it tests or saves on "
-    "the way includes work that isn't merged"
+    "found %s, trained by %s. What the script tests or saves inside its loop includes work that "
+    "isn't merged yet"
 )
 OWN_LENGTH = (
     "the run has a length of its own (--steps). If it ends before this loop does, the script is "
@@ -72,6 +72,7 @@ class AnyLoop:
 
     def __init__(self) -> None:
         self._learner: Learner | None = None
+        self._last_lines: LastLines | None = None
         self._trained: dict[Optimizer, set[int]] = {}
         """The parameters of each optimizer that has stepped, in the order of their first steps."""
         self._num_skipped = 0
@@ -110,6 +111,11 @@ class AnyLoop:
         if is_first and engine.zero_optimization():
             self._take_part([engine.module], [engine.optimizer])
 
+    def before_processes_part(self) -> None:
+        """Leave now, because the remaining work can't be sent without the process group."""
+        if self._last_lines is not None and sys.exception() is None:
+            self._last_lines.leave()
+
     def _join(self) -> None:
         working = dict(self._trained)
         for optimizer, own in self._trained.items():
@@ -141,6 +147,7 @@ class AnyLoop:
             if not plan.ends_itself:
                 log.warning(OWN_LENGTH)
         forwards, last_lines = Forwards(learner), LastLines(learner, model, loop)
+        self._last_lines = last_lines
         last_lines.watch(models)
         for watched in models:
             forwards.watch(watched)

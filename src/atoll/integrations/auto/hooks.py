@@ -54,6 +54,21 @@ def watch_optimizers(torch: ModuleType) -> None:
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
     loaders.__iter__ = iterator
+    if torch.distributed.is_available():
+        _watch_process_group(torch.distributed)
+
+
+def _watch_process_group(distributed: Any) -> None:
+    """Most scripts with several processes end by destroying their group."""
+    own = distributed.destroy_process_group
+
+    @wraps(own)
+    def destroy_process_group(group: Any = None) -> None:
+        if _loop is not None and group in (None, distributed.group.WORLD):
+            _loop.before_processes_part()
+        own(group)
+
+    distributed.destroy_process_group = destroy_process_group
 
 
 def _pass_on_warnings() -> None:

@@ -59,7 +59,7 @@ class LastLines:
 
     def watch(self, models: Sequence[nn.Module]) -> None:
         """Look out for the first evaluation or save after the loop."""
-        atexit.register(self._warn_at_exit)  # this runs before the learner's own handler
+        atexit.register(self._warn_if_not_merged)  # this runs before the learner's own handler
         has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
         if has_ranks or not site.is_under_up():
             return
@@ -89,6 +89,11 @@ class LastLines:
         self._learner.close()
         log.warning(CUT_OFF)
         raise TrainingOver
+
+    def leave(self) -> None:
+        """Send the remaining work, and don't wait for the final model."""
+        self._warn_if_not_merged()
+        self._learner.close()
 
     def _before_forward(self) -> None:
         if not (torch.is_grad_enabled() and self._model.training):
@@ -121,7 +126,7 @@ class LastLines:
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
 
-    def _warn_at_exit(self) -> None:
+    def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")
         if not (self._is_settled or self._learner.is_closed or has_crashed):
             log.warning(NOT_MERGED)
