@@ -22,7 +22,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,s3-server,hf,jax,lightning,plots,ray,sentences
+EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,jax,lightning,plots,ray,sentences
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000

@@ -180,7 +180,8 @@ def step_cpu_s(steps: list[list[float]]) -> float:
 
 def meets_aims(case: Case, result: dict[str, Any]) -> bool:
     has_rows = bool(case.kills_after_steps) or LEAST_ROWS <= result["rows"] <= MOST_ROWS
-    return has_rows and min(result["export"], *result["saved"]) >= LEAST_GAIN
+    gain: float = min(result["export"], *result["saved"])
+    return has_rows and gain >= LEAST_GAIN
 
 
 def main() -> int:

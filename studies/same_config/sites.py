@@ -76,7 +76,7 @@ class Loops(SameData):
         self.least_rows = least_rows
         num_passes = 1 + task.budget_steps * task.batch_size // len(task.parts)
         order = torch.cat([torch.randperm(len(task.parts)) for _ in range(num_passes)])
-        self.batches = order.split(task.batch_size)
+        self.batches = torch.split(order, task.batch_size)
 
     def plan(self, learner: str) -> SitePlan:
         rows = self.task.batch_size

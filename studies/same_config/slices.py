@@ -4,7 +4,7 @@
 
 The training and the merges are real, and Atoll's own cores decide what happens, in simulated time:
 a step takes as long as its rows need. Each figure is the share of one machine's gain in held-out
-loss, as the mean of three seeds. It takes five minutes, and needs what `own_data/study.py` needs.
+loss, as the mean of three seeds. It takes ten minutes, and needs what `own_data/study.py` needs.
 """
 
 from __future__ import annotations

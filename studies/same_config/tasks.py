@@ -5,19 +5,15 @@ weight decay, clipping at 1, and a rate that falls linearly. A tenth of the step
 from __future__ import annotations
 
 import copy
-from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, AdamW, Muon, Optimizer
+from torch.optim import SGD, AdamW, Optimizer
 
-from atoll.demo.trainer.step import build_optimizer
 from finetuning.models import load
 from finetuning.runs import Run
-from finetuning.texts import Texts, load_texts
-from own_data import tasks
+from finetuning.texts import Texts
 from own_data.tasks import PER_KIND, Task, definitions
 
 CONTEXT = 32
@@ -62,20 +58,6 @@ class LanguageModel(FineTune):
     def score(self, model: Any) -> float:
         losses = [float(model(input_ids=ids, labels=ids).loss) for ids in self.held_out]
         return sum(losses) / len(losses)
-
-
-class WholeModel(LanguageModel):
-    """All of SmolLM2-135M."""
-
-    name = "SmolLM2-135M"
-
-    def __init__(self) -> None:
-        from transformers import AutoModelForCausalLM, AutoTokenizer
-
-        source = "HuggingFaceTB/SmolLM2-135M"
-        tokenizer = AutoTokenizer.from_pretrained(source, model_max_length=1 << 40)
-        base = AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
-        super().__init__(base, load_texts(tokenizer.encode, CONTEXT))
 
 
 class Lora(LanguageModel):
@@ -125,12 +107,6 @@ class Encoder(FineTune):
         return float(self.loss(model, self.held_out))
 
 
-class Roberta(Encoder):
-    """The same with roberta-base, which is known to collapse if the rate is too high."""
-
-    name, SOURCE = "roberta-base classifier", "FacebookAI/roberta-base"
-
-
 class EncoderWithSgd(Encoder):
     """MiniLM with SGD and a momentum of 0.9."""
 
@@ -140,36 +116,5 @@ class EncoderWithSgd(Encoder):
         return [SGD(model.parameters(), self.rate_peak, momentum=0.9, fused=True)]
 
 
-class EncoderWithMuon(Encoder):
-    """MiniLM with Muon for the blocks' matrices, at the rate that suits AdamW."""
-
-    name = "MiniLM classifier, Muon"
-
-    def optimizers(self, model: Any) -> list[Optimizer]:
-        matrices = [each for each in model.base_model.encoder.parameters() if each.dim() == 2]
-        rest = [each for each in model.parameters() if all(each is not m for m in matrices)]
-        return [
-            AdamW(rest, self.rate_peak, weight_decay=0, fused=True),
-            Muon(matrices, self.rate_peak, weight_decay=0, adjust_lr_fn="match_rms_adamw"),
-        ]
-
-    def step(self, model: Any, optimizers: list[Optimizer], rows: Tensor) -> dict[str, float]:
-        optimizers[1].zero_grad()
-        figures = super().step(model, optimizers, rows)
-        with patch.object(Tensor, "bfloat16", Tensor.float):  # many processors are slow at bf16
-            optimizers[1].step()
-        return figures
-
-
-class NewModel(tasks.NewModel):
-    """Atoll's tiny language model from random weights, with a warm-up."""
-
-    name, digits = "new tiny model", 3
-    rate_peak: float
-
-    def optimizers(self, model: Any) -> list[Optimizer]:
-        return [build_optimizer(model, replace(self.OPTIMIZER, learning_rate=self.rate_peak))]
-
-
-KINDS = (WholeModel, Lora, Encoder, Roberta, EncoderWithSgd, EncoderWithMuon, NewModel)
+KINDS = (Lora, Encoder, EncoderWithSgd)
 TASKS = {kind.name: kind for kind in KINDS}

@@ -37,6 +37,18 @@ def test_plan_warns_of_too_few_rounds_for_a_new_model(capsys):
 
 
 @pytest.mark.slow
+def test_divided_batch_sends_more_in_the_same_time(capsys):
+    documents = []
+    for accumulation in (1, 8):
+        job = ("--params", "42M", "--pretrained", "--step-s", 15, "--steps", 200, "--egress", 1)
+        assert plan(*job, "--accumulation", accumulation, "--json") == 0
+        documents.append(json.loads(capsys.readouterr().out))
+    whole, divided = documents
+    assert divided["division"] == 4 and divided["hours"] == pytest.approx(whole["hours"], rel=0.05)
+    assert divided["cost"]["egress"] == pytest.approx(4 * whole["cost"]["egress"], rel=0.1)
+
+
+@pytest.mark.slow
 def test_options_describe_equal_sites(capsys):
     assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)

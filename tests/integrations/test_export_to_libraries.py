@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from pathlib import Path
 from typing import Any
@@ -119,3 +120,22 @@ def test_sentence_model_keeps_its_layers_and_prompts(transformers, with_adapter)
     write_model(FOLDER, trained(model))
     texts = ["reef sand", "reef"]
     assert as_the_readme_says().encode(texts) == pytest.approx(model.encode(texts), abs=1e-6)
+
+
+@pytest.mark.parametrize("with_lora", [False, True])
+def test_diffusers_loads_a_model_and_a_lora(transformers, with_lora):
+    diffusers, peft = pytest.importorskip("diffusers"), pytest.importorskip("peft")
+    blocks = {"down_block_types": ["CrossAttnDownBlock2D"], "up_block_types": ["UpBlock2D"]}
+    sizes = {"block_out_channels": [8], "norm_num_groups": 2, "cross_attention_dim": 8}
+    model = diffusers.UNet2DConditionModel(4, **blocks, **sizes)
+    base, inputs = copy.deepcopy(model), (torch.randn(1, 4, 4, 4), 7, torch.randn(1, 2, 8))
+    if with_lora:
+        model.add_adapter(peft.LoraConfig(r=2, lora_alpha=12, target_modules=["to_q", "to_v"]))
+    write_model(FOLDER, trained(model))
+    if with_lora:
+        scheduler = diffusers.DDIMScheduler(steps_offset=1, clip_sample=False)
+        parts = (None, None, None, base, scheduler, None, None)
+        pipeline = diffusers.StableDiffusionPipeline(*parts, requires_safety_checker=False)
+        pipeline.load_lora_weights(str(FOLDER), weight_name="pytorch_lora_weights.safetensors")
+    loaded = base if with_lora else as_the_readme_says()
+    torch.testing.assert_close(loaded(*inputs).sample, model(*inputs).sample)
