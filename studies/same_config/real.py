@@ -38,6 +38,7 @@ def call(command: str, folder: Path) -> None:
     print(f"$ {command}", flush=True)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "HF_DATASETS_CACHE": str(folder.parent / "cache")}
+    environment.setdefault("OMP_NUM_THREADS", "1")  # beside other work, threads only wait
     subprocess.run(command.split(), cwd=folder, env=environment, check=True)
 
 

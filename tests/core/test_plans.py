@@ -8,9 +8,11 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.messages import News, Standing
-from atoll.core.plans import SitePlan
+from atoll.core.plans import WHOLE, SitePlan
 from atoll.core.reasons import ENDED
+from atoll.core.scaling import Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.state import TRAINING
@@ -93,3 +95,16 @@ def test_sites_are_told_if_their_configs_differ_or_have_changed() -> None:
     news = run.join("b", DESERTS)
     assert "config has changed: the learning rate is 0.0001 now, but 0.0002 before" in news.warning
     assert "differ" not in run.core.status()["remark"]
+
+
+@pytest.mark.parametrize(
+    ("ceiling", "said"), [(1.0, "up to 0.2 in place of 0.1"), (0.15, "never above 0.15")]
+)
+def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
+    ceiling: float, said: str
+) -> None:
+    plan = SitePlan(100, learning_rate=0.1, ceiling=ceiling)
+    plans = {"a": plan, "b": replace(plan, files="it writes elsewhere")}
+    lines = lines_of({name: SiteChanges(plans[name], WHOLE, Scaling(2), 100, 2) for name in "ab"})
+    assert [line.split()[0] for line in lines] == ["steps", "rate", "data", "files"]
+    assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[3]

@@ -3,11 +3,11 @@
 A site prints its own lines at its first step. The syncer words the same for all sites, and
 `atoll up` and the page show that:
 
-    batch  8 of the config's 32 rows in a step: its accumulation is divided by 4
-    steps  about 120 at each of 4 equal sites, for the config's 120
-    rate   0.00028 in place of 0.0002, while the trainer's logs show the config's
-    data   sites with the same data divide each epoch; the script's seed is replaced
-    files  b: writing to out-b, because a writes to out
+    batch  the accumulation is divided by 4, so a step has 8 of the config's 32 rows
+    steps  about 120 at each of 4 equally fast sites, for the run's 120
+    rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
+    data   sites with the same data divide each epoch. The script's seed is replaced
+    files  b: it writes to out-b, because a writes to out
 """
 
 from __future__ import annotations
@@ -81,11 +81,11 @@ class SiteChanges:
         if factor == power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"
-        if own:
-            peak = scaled_rate(own, factor, self.plan.ceiling or math.inf)
-            text = f"up to {peak:.3g} in place of {own:.3g}"
-            if peak < own * factor:
-                text += f" ({factor:g} times the schedule's, but not above that)"
+        peak = scaled_rate(own, factor, self.plan.ceiling or math.inf)
+        if peak < own * factor:
+            text += f", but never above {peak:.3g} (the config's peak is {own:.3g})"
+        elif own:
+            text += f", so up to {peak:.3g} in place of {own:.3g}"
         if power > 1 and self.plan.ceiling:
             text += f", and Adam's beta1 to the power {power:g}"
         return f"{text}. The trainer's logs show the config's rate"

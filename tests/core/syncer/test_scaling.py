@@ -100,6 +100,7 @@ def test_divided_batch_has_a_lower_factor_and_the_configs_length(
     assert run["a"].core.state.budget == 1000
     assert run["a"].core.state.done == pytest.approx(4 * 10 / b / 1000, rel=0.3)
     assert {run[name].core.state.seat for name in "abcd"} == {0, 1, 2, 3}
+    assert f"{together[0]:g} times the config's" in "".join(run.syncer.status()["changes"])
     for name in "bcd":
         run[name].kill()
     assert run.go(15)["a"].core.state.scaling[:2] == (alone, 1)

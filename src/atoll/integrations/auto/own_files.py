@@ -53,7 +53,7 @@ def own_folder(wanted: str) -> str:
         return wanted
     # Beside the working folder would be outside the user's project.
     own = path / name if path == Path.cwd() else path.with_name(f"{path.name}-{name}")
-    _moved[str(own)] = f"it writes to {own}, because {owner} writes to {wanted}"
+    _moved[str(own)] = f"it writes to {os.path.relpath(own)}, because {owner} writes to {wanted}"
     return str(own)
 
 
