@@ -88,6 +88,8 @@ def error_of_model() -> float:
 def test_first_example_of_the_docs_trains_a_model(capsys: pytest.CaptureFixture[str]) -> None:
     first = next(each for each in blocks("sh") if each.page.name == "up.md")
     up, down = (shlex.split(line)[1:] for line in first.text.splitlines())
+    script = Path("train.py").read_text().replace("while True", "for _ in range(300)")
+    Path("train.py").write_text(script)
     assert command(*up) == 0
     assert not processes_of(RUN.absolute())
     assert "nothing was trained" not in capsys.readouterr().out
@@ -373,10 +375,10 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
 
 
 def test_script_that_fails_after_its_loop_fails_up(capsys: pytest.CaptureFixture[str]) -> None:
-    loop = "loader = torch.utils.data.DataLoader(range(10**6))\nfor _ in loader"
+    loop = "loader = torch.utils.data.DataLoader(range(50))\nfor _ in loader"
     script = Path("train.py").read_text().replace("while True", loop)
     Path("train.py").write_text(script + "torch.safe(model, 'last.pt')\n")
-    up = ("up", "--name", "reef", "--steps", 50, "--site", "here", "--", "python", "train.py")
+    up = ("up", "--name", "reef", "--site", "here", "--", "python", "train.py")
     assert command(*up) == 2
     said = " ".join(capsys.readouterr().err.split())
     assert "no attribute 'safe'" in said and "hasn't succeeded at any site" in said
@@ -424,7 +426,7 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     assert "may push: False" in Path("reef-output/here-2.log").read_text()
 
 
-def test_site_that_is_too_small_gives_up_and_the_other_saves_the_model(
+def test_site_that_is_too_small_does_not_keep_the_other_from_saving_the_model(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     loop = "loader = torch.utils.data.DataLoader(range(200))\nfor step in loader"
@@ -433,7 +435,7 @@ def test_site_that_is_too_small_gives_up_and_the_other_saves_the_model(
     Path("train.py").write_text(f"{script}{fails}torch.save(model.state_dict(), 'last.pt')")
     up = ("up", "--name", "reef", "--site", "here", "--site", "here")
     assert command(*up, "--", "python", "train.py") == 0
-    assert "has failed 3 times in a row" in " ".join(capsys.readouterr().err.split())
+    assert "MemoryError" in capsys.readouterr().err
     assert command("down", "reef") == 0
     assert "here-2 didn't finish" in capsys.readouterr().out
     torch.testing.assert_close(torch.load("last.pt"), load_file("reef-model/model.safetensors"))

@@ -22,6 +22,7 @@ from atoll.core.syncer.causes import enumerated
 
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
+NOT_COUNTED = "Atoll can't count its steps, and shows 0%. An endless loop needs --steps"
 NOBODY_TO_SLICE_WITH = 'no other site is known to have the same data ([run] data = "alike")'
 
 
@@ -67,7 +68,8 @@ class SiteChanges:
     def _steps(self) -> str:
         plan = self.plan
         if plan.ends_itself:
-            return "the script's whole loop at each site, less its first update, at which it joins"
+            text = "the script's whole loop at each site, less its first update, at which it joins"
+            return text if plan.steps else f"{text}. {NOT_COUNTED}"
         if not self.run_steps:
             return "until the run's tokens are trained"
         steps_each = math.ceil(self.run_steps * plan.division / self.num_sites)

@@ -63,6 +63,7 @@ class LastLines:
         has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
         if has_ranks or not site.is_under_up():
             return
+        atexit.register(self._finish_if_last_lines_failed)
         hook = _ModelHook(self._before_use)
         for model in models:
             handle = model.register_forward_pre_hook(_ModelHook(self._before_forward))
@@ -110,21 +111,36 @@ class LastLines:
                 self._install_final_model()
 
     def _install_final_model(self) -> None:
-        learner, invite = self._learner, find_invite(os.environ[site.INVITE])
+        learner = self._learner
         has_own_result = learner.were_weights_replaced  # such as its EMA
         learner.close()
         if has_own_result:
             return
-        log.info("the loop has ended: waiting for the other sites, and for the final model")
-        while fetch_status(invite).get("phase") != ENDED:
-            tell_done(invite, learner.name)
-            announce_final_loss(invite, learner.name)  # so that the syncer waits for us
-            time.sleep(POLL_S)
+        self._await_end()
         os.environ.pop(site.MUST_TRAIN, None)  # it has trained
         join(self._model).close()  # whoever joins after the end gets the final model
         set_current(learner)  # or `AnyLoop` would think that the script has joined by itself
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
+
+    def _await_end(self) -> None:
+        name, invite = self._learner.name, find_invite(os.environ[site.INVITE])
+        log.info("the loop has ended: waiting for the other sites, and for the final model")
+        while fetch_status(invite).get("phase") != ENDED:
+            tell_done(invite, name)
+            announce_final_loss(invite, name)  # so that the syncer waits for us
+            time.sleep(POLL_S)
+
+    def _finish_if_last_lines_failed(self) -> None:
+        """A mistake after the loop mustn't make `atoll run` start the whole loop again."""
+        error = getattr(sys, "last_value", None)
+        if self._is_settled or self._loop is None or not isinstance(error, Exception):
+            return
+        # An error with a context may come from a handler for one inside the loop.
+        if error.__context__ is None and self._loop.was_behind_at(error):
+            self._learner.close()
+            self._await_end()
+            site.tell("over")
 
     def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")

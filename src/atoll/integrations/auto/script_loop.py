@@ -17,9 +17,10 @@ import inspect
 import linecache
 import math
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache
+from traceback import walk_tb
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -68,8 +69,16 @@ class ScriptLoop:
     @property
     def is_behind(self) -> bool:
         """Whether the calling thread has left the loop, and no further training is in sight."""
-        for frame in _script_frames():
-            line = _line_at(frame.f_code, frame.f_lineno)
+        return self._is_behind((frame, frame.f_lineno) for frame in _script_frames())
+
+    def was_behind_at(self, error: BaseException) -> bool:
+        """The same for the moment at which an error was raised."""
+        places = walk_tb(error.__traceback__)
+        return self._is_behind((frame, number) for frame, number in places if _is_script(frame))
+
+    def _is_behind(self, places: Iterable[tuple[FrameType, int]]) -> bool:
+        for frame, number in places:
+            line = _line_at(frame.f_code, number)
             if line is None or self.loops & {*line.loops} or self.trainers & line.calls_ahead:
                 return False
         return True
@@ -96,10 +105,13 @@ def read_loop() -> ScriptLoop | None:
 def _script_frames() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module.partition(".")[0] not in NOT_THE_SCRIPT:
+        if _is_script(frame):
             yield frame
         frame = frame.f_back
+
+
+def _is_script(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__", "").partition(".")[0] not in NOT_THE_SCRIPT
 
 
 @cache
