@@ -174,7 +174,8 @@ def _plan_for(
 ) -> SitePlan:
     """What can be told about the script at its first step."""
     own_files.note_options()
-    rate = optimizer.defaults.get("lr")  # its groups may be warming up
+    # Its groups may be warming up. DeepSpeed's optimizer has no defaults.
+    rate = getattr(optimizer, "defaults", {}).get("lr")
     plan = SitePlan(learning_rate=rate if isinstance(rate, float) else 0.0)
     plan = replace(plan, files=own_files.remarks(), why_whole=_why_whole(model, draws))
     if draws is not None:
