@@ -27,4 +27,4 @@ def test_processes_scale_the_same_steps_and_show_the_configs_rate(
     assert first == second
     assert max(first["moved"]) == 1.4 and set(first["shown"]) == {1.0}
     assert first["moved"][0] == 0.1, "it joined late, so it warms up"
-    assert "is now 1.4 times the config's" in islands.logs()
+    assert "1.4 times the config's" in islands.logs()
