@@ -62,7 +62,7 @@ def train(settings: TrainSettings, model: Decoder, sources: Sources) -> list[flo
 def test_tiny_learns_more_than_byte_frequencies() -> None:
     settings = TrainSettings(
         batch_size=8,
-        budget_tokens=8 * 128 * 60,
+        budget_tokens=8 * 128 * 120,  # 60 steps may end on the plateau: the text is Python's own
         optimizer=OptimizerSettings(learning_rate=6e-3, warmup_share=0.05),
     )
     sources = load_sources(settings.data, settings.model.context)
