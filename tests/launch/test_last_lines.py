@@ -43,8 +43,12 @@ def count():
 for epoch in range(8):
     train()
     test()
+    torch.save(model, f"{name}-epoch.pt")
 torch.save({"losses": test(), "weights": model.state_dict(), "rows": count()}, f"{name}.pt")
 torch.save(model, f"{name}-whole.pt")
+with torch.serialization.safe_globals([nn.Sequential, nn.Linear, nn.BatchNorm1d]):
+    for whole in (f"{name}-whole.pt", f"{name}-epoch.pt"):
+        torch.load(whole)  # it would refuse any hook
 torch.export.export(model, (torch.randn(4, 8),))
 print("all is saved")
 """
@@ -103,6 +107,24 @@ def test_moving_average_that_is_copied_into_the_model_is_saved_but_not_sent() ->
     assert command("down", "reef") == 0
     assert (torch.load("here.pt")["weights"]["2.weight"] == 7).all()
     assert load_file("reef-model/model.safetensors")["2.weight"].abs().max() < 2
+
+
+def test_advice_about_the_base_model_can_be_followed_after_down(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    freeze = (
+        "model[0].requires_grad_(False)\nsave_file(model[0].state_dict(), f'{name}.safetensors')"
+    )
+    script = SCRIPT.replace("optimizer = ", f"{freeze}\noptimizer = ").replace(
+        "range(8)", "range(1)"
+    )
+    assert up(f"from safetensors.torch import save_file\n{script}") == 0
+    assert command("down", "reef") == 0
+    advice = re.search(r"atoll (export .*)", capsys.readouterr().out)[1]
+    assert command(*advice.replace("BASE", "here.safetensors").split()) == 0
+    whole, saved = load_file("FOLDER/model.safetensors"), torch.load("here.pt")["weights"]
+    del saved["1.num_batches_tracked"]
+    torch.testing.assert_close(whole, dict(saved), rtol=0, atol=0)
 
 
 def test_up_says_if_the_last_lines_cannot_run(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,12 +13,10 @@ import pytest
 
 from atoll.cli.up import _file_of
 from atoll.core.settings import SettingsError
-from atoll.launch.engines import label_of, share_gpus
-from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines import label_of
 from atoll.launch.work import pack_work
-from atoll.node.part import Part
 from atoll.runs.prediction import predict
-from atoll.runs.sites import SiteTable, read_setup, sites_in
+from atoll.runs.sites import read_setup, sites_in
 from cli.served import command
 
 HEAD = '[launch]\ncommand = "python train.py"\n'
@@ -108,26 +106,6 @@ def test_plan_takes_a_length_in_steps_and_a_link_that_is_as_fast_both_ways() -> 
     assert [site.down_mbit_s for site in setup.sites] == [20, 20]
     version_0_s = 2 * 16
     assert predict(setup).hours * 3600 == pytest.approx(version_0_s + 700 * 0.4, rel=0.1)
-
-
-@pytest.mark.parametrize(
-    ("asked", "gpus", "given"),
-    [
-        ([0, 0], "", [None, None]),
-        ([0, 0], "0", [None, None]),
-        ([0], "0123", [None]),
-        ([0, 0, 0], "45", ["4", "5", "4"]),
-        ([0, 2, 1], "0123", ["3", "0,1", "2"]),
-    ],
-)
-def test_sites_on_one_machine_get_their_own_gpus(
-    asked: list[int], gpus: str, given: list[str | None]
-) -> None:
-    sites = [Part("reef", SiteTable(f"s{at}", gpus=each)) for at, each in enumerate(asked)]
-    parts = share_gpus([Part("reef", SiteTable()), *sites], list(gpus))
-    assert [each.table.env.get("CUDA_VISIBLE_DEVICES") for each in parts] == [None, *given]
-    with pytest.raises(EngineError, match="GPUs are needed for"):
-        share_gpus([*sites, Part("reef", SiteTable("big", gpus=5))], list(gpus))
 
 
 def test_names_stay_different_in_a_form_that_any_engine_takes() -> None:

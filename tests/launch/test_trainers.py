@@ -19,7 +19,7 @@ from launch.sites import Run, run
 __all__ = ["run"]  # a fixture
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore")]
 BUILD = Path(__file__).resolve().parents[2] / "build"
-LLAMA_FACTORY, OLDEST = BUILD / "llamafactory/bin/llamafactory-cli", BUILD / "oldest/bin/python"
+OLDEST = BUILD / "oldest/bin/python"
 TRL = (sys.executable, "-c", "from trl.cli import main; main()")
 TEXTS = {"ann": "to be, or not to be: ", "bob": "that is the question. "}
 
@@ -111,7 +111,7 @@ trainer.log_metrics("eval", trainer.evaluate())
 @pytest.mark.parametrize("is_oldest", [False, True], ids=["accelerate launch", "oldest"])
 def test_script_with_a_trainer_continues_its_curves(run: Run, is_oldest: bool) -> None:
     if is_oldest and not OLDEST.exists():
-        pytest.skip("needs `make setup-trainers`")
+        pytest.skip("needs `make setup-oldest`")
     tiny_gpt2(run.begin("--learners", 1).home)
     accelerate = (sys.executable, "-m", "accelerate.commands.launch", "--num_processes", 1)
     options = "--output_dir out --num_train_epochs 4 --per_device_train_batch_size 2 --use_cpu"
@@ -183,30 +183,3 @@ def test_lightning_resumes_and_saves_the_merged_model(run: Run, package: str, ba
     header, *rows = (run.home / "out/lightning_logs/version_0/metrics.csv").read_text().split()
     last = dict(zip(header.split(","), rows[-1].split(","), strict=True))
     assert int(last["step"]) == pytest.approx(600 * float(last["run_progress"]), abs=1)
-
-
-@pytest.mark.skipif(not LLAMA_FACTORY.exists(), reason="needs `make setup-trainers`")
-def test_llama_factory_saves_the_merged_adapter(run: Run) -> None:
-    base = tiny_gpt2(run.begin("--learners", 1).home)
-    write_rows(run.home / "data/rows.json", TEXTS["ann"], 400)
-    about = {"rows": {"file_name": "rows.json", "columns": {"prompt": "text"}}}
-    (run.home / "data/dataset_info.json").write_text(json.dumps(about))
-    config = write_config(
-        run.home / "lora.yaml",
-        model_name_or_path=base,
-        stage="pt",
-        do_train=True,
-        dataset="rows",
-        finetuning_type="lora",
-        lora_target="c_attn",
-        cutoff_len=32,
-        output_dir="out",
-        max_steps=200,
-        learning_rate=0.01,
-        report_to="none",
-    )
-    more = {"HF_DATASETS_CACHE": str(run.home / "cache")}
-    said = run.site("ann", LLAMA_FACTORY, "train", config, **more).exits_with(0)
-    assert "the run's data is trained" in said
-    adapter = "adapter_model.safetensors"
-    assert_equal(run.home / "out" / adapter, run.export() / adapter)

@@ -278,6 +278,9 @@ def test_attached_model_can_be_copied_and_pickled(syncer: ScriptedSyncer) -> Non
     with atoll.attach(model, optimizer, invite=syncer.invite, name="ann", options=SOON) as learner:
         saved = pickle.dumps(model)
         assert b"atoll" not in saved, "it is loaded where there is none"
+        for alike in (copy.deepcopy(model), pickle.loads(saved)):
+            assert [*alike._forward_hooks.values()] == [shout]
+            assert not alike._forward_hooks_with_kwargs and not vars(alike._forward_hooks)
         for alike in (copy.deepcopy(model), pickle.loads(saved), model):
             alike(*batch())[1].backward()
             assert shout in alike._forward_hooks.values()

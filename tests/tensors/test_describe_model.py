@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import product
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -80,6 +83,57 @@ def test_frozen_digest_is_of_values_not_of_dtype() -> None:
     model.bfloat16()
     rounded = Layout.from_module(model, 3)
     assert rounded.fingerprint() == Layout.from_module(model.float(), 3).fingerprint()
+
+
+def layout_of_base(weight: torch.Tensor, *dtypes: torch.dtype) -> Layout:
+    """A site has cast this frozen weight to each of these dtypes in turn."""
+    for dtype in dtypes:
+        weight = weight.to(dtype)
+    model = nn.Linear(1, 1)
+    model.base = nn.Parameter(weight, requires_grad=False)
+    return Layout.from_module(model, 1)
+
+
+def checkpoint(dtype: torch.dtype) -> torch.Tensor:
+    """Some of its values are too small for fp16, as in a real model."""
+    weight = 0.02 * torch.randn(64, 64, generator=torch.Generator().manual_seed(0))
+    weight[::2, ::2] *= 1e-4
+    return weight.to(dtype)
+
+
+HALVES = (torch.bfloat16, torch.float16)
+LOADS = [(torch.float32,), *((half,) for half in HALVES), *((half, torch.float) for half in HALVES)]
+
+
+@pytest.mark.parametrize("stored", [torch.float32, *HALVES])
+def test_same_checkpoint_in_another_dtype_is_the_same_model(stored: torch.dtype) -> None:
+    layouts = [layout_of_base(checkpoint(stored), *dtypes) for dtypes in LOADS]
+    for mine, run in product(layouts, repeat=2):
+        assert mine.beside(run) == run
+
+
+@pytest.mark.parametrize("stored", [torch.float32, *HALVES])
+def test_lightly_tuned_checkpoint_is_another_model_in_any_dtype(stored: torch.dtype) -> None:
+    change = 2e-4 * torch.randn(64, 64, generator=torch.Generator().manual_seed(1))
+    tuned = (checkpoint(stored) + change).to(stored)
+    for own, others in product(LOADS, repeat=2):
+        mine, run = layout_of_base(tuned, *own), layout_of_base(checkpoint(stored), *others)
+        assert "frozen tensor base differs" in first_difference(mine.beside(run), run)
+
+
+def test_one_changed_value_is_noticed_at_the_same_precision() -> None:
+    changed = checkpoint(torch.bfloat16)
+    changed[5, 5] *= 2
+    run = layout_of_base(checkpoint(torch.bfloat16))
+    assert layout_of_base(changed, torch.float32).beside(run) != run
+
+
+def test_run_of_0_5_is_joined_by_its_hashes_and_garbled_digests_match_nothing() -> None:
+    mine = layout_of_base(checkpoint(torch.bfloat16))
+    sha256 = mine.frozen_digests["base"].partition(":")[0]
+    for digest, is_same in (sha256, True), ("a:b:c", False), ("a:b:é", False), ("::", False):
+        run = replace(mine, frozen_digests={"base": digest})
+        assert (mine.beside(run) == run) == is_same
 
 
 def test_local_dtype_does_not_change_the_fingerprint() -> None:

@@ -166,6 +166,11 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         print(
             "  it is the run's last model. If your trainer keeps a best one, that is in its folder"
         )
+        if teardown.is_partial:
+            print(
+                "  it only has the trained tensors. Its README.md loads them into your base model. "
+                f"For a whole model: atoll export {teardown.model} --base BASE --out FOLDER"
+            )
     if teardown.output:
         print(f"the logs and other files are in {teardown.output}")
     for name in teardown.cut_off:

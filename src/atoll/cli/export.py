@@ -63,7 +63,8 @@ def export(
     You can do this during the run, once the initial weights are saved. The model has its frozen
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
     sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
-    tensors are only included with --base.
+    tensors are only included with --base. To add them after `atoll down`, pass the model that it
+    has fetched in place of the run.
     """
     from atoll.runs.parameters import snapshots_of  # deferred: importing torch takes seconds
 
@@ -111,10 +112,16 @@ def _write(
     run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool
 ) -> tuple[Parameters, Exported]:
     """Write the model to `out`. If needed, look on the syncer's disk and in the sites' copies."""
+    from atoll.launch.earlier_model import NOTE, fetched_parameters
     from atoll.launch.model_search import found_model
     from atoll.runs.export import export_run, write_model
     from atoll.runs.parameters import NotPublishedError
 
+    if (run / NOTE).exists():
+        if snapshot is not None or fp32:
+            raise SettingsError(f"{run} is a fetched model, which has no --snapshot or --fp32")
+        with fetched_parameters(run) as parameters:
+            return parameters, write_model(out, parameters, base, partial)
     if snapshot is not None or not _needs_search(RunFolder(run)):
         return export_run(run, snapshot, out, base, partial, fp32)
     with (

@@ -40,6 +40,14 @@ Watched = Annotated[Path, _run_argument("The run's name, folder, invite or bucke
 Served = Annotated[Path, _run_argument("The run's name, its folder, or its run file.")]
 Recorded = Annotated[Path, _run_argument("The run's name or folder, or a folder of recordings.")]
 Launched = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
+WaitsForOptimizer = Annotated[
+    bool,
+    typer.Option(
+        "--wait-for-optimizer",
+        help="Don't stop a command that updates weights without a torch optimizer, because that is "
+        "only a preparation.",
+    ),
+]
 RunDir = Annotated[
     Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME.")
 ]

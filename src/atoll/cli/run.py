@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, log_to_stderr, print_json
+from atoll.cli.output import AsJson, WaitsForOptimizer, log_to_stderr, print_json
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.links.endpoint import find_invite
@@ -52,6 +53,7 @@ def run(
             metavar="S", min=0, help="Stop a command that hasn't joined after S seconds; 0: never."
         ),
     ] = 3600.0,
+    wait_for_optimizer: WaitsForOptimizer = False,
     as_json: AsJson = False,
 ) -> None:
     """Make a training command one site of a run, without changing it.
@@ -72,6 +74,8 @@ def run(
             "the environment that has it"
         )
     log_to_stderr("info")
+    if wait_for_optimizer:
+        os.environ[site.WAIT_FOR_OPTIMIZER] = "1"
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = checkpoint.absolute()

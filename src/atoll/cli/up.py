@@ -23,7 +23,7 @@ import typer
 from atoll.cli.display import RunDisplay
 from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline
-from atoll.cli.output import JsonLines, Opens, RunDir, print_json
+from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.core.settings import SettingsError
 from atoll.launch.advice import REPEAT
 from atoll.launch.down import WantedExport
@@ -78,6 +78,7 @@ def up(
     at: Annotated[
         str, typer.Option(metavar="STORE", help="Keep the run in a bucket or a shared folder.")
     ] = "",
+    wait_for_optimizer: WaitsForOptimizer = False,
     directory: RunDir = None,
     only_print: Annotated[
         bool, typer.Option("--print", help="Show the manifests and scripts, and start nothing.")
@@ -111,7 +112,8 @@ def up(
     `atoll down` fetches the model, and the files that the sites have written. After that,
     --continue goes on from the fetched model.
     """
-    launch = {"setup": setup, "secrets": secrets, "image": image, "at": at}
+    launch: dict[str, Any] = {"setup": setup, "secrets": secrets, "image": image, "at": at}
+    launch["wait_for_optimizer"] = wait_for_optimizer
     if continues and is_new:
         raise SettingsError("pass either --continue or --new")
     repeat = REPEAT

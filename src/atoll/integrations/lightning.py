@@ -12,7 +12,6 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +37,7 @@ from atoll.integrations.trainers import (
 from atoll.learner import Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import num_tokens
 from atoll.learner.join import terms_before_joining
+from atoll.patching import wrap
 from atoll.protocol.invite import Invite
 
 # Lightning has two names, and refuses a callback made for the other one.
@@ -90,7 +90,7 @@ class AtollCallback(Callback):
             plan=plan,
         )
         for logger in trainer.loggers:
-            logger.log_metrics = partial(self._log, partial(type(logger).log_metrics, logger))
+            wrap(logger, "log_metrics", self._log)
         if self._own_steps or self.learner.run_steps:
             _follow_run(trainer.progress_bar_callback, self._step_of_run)
         # Lightning uses this seed for the samplers that it creates in multi-process training.
@@ -275,7 +275,9 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
         return
     has_begun = False
 
-    def on_batch_end(trainer: Trainer, module: Any, outputs: Any, batch: Any, _: int) -> None:
+    def on_batch_end(
+        own: Any, trainer: Trainer, module: Any, outputs: Any, batch: Any, _: int
+    ) -> None:
         nonlocal has_begun
         step, length = step_of_run()
         if not has_begun:  # what the run did before says nothing about the speed
@@ -288,10 +290,10 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
             change = bar.progress.update if has_begun else bar.progress.reset
             change(bar.train_progress_bar_id, description="Run", total=length, completed=step)
         has_begun = True
-        type(bar).on_train_batch_end(bar, trainer, module, outputs, batch, step - 1)
+        own(trainer, module, outputs, batch, step - 1)
 
-    bar.on_train_epoch_start = lambda *_: None
-    bar.on_train_batch_end = on_batch_end
+    wrap(bar, "on_train_epoch_start", lambda *_: None)
+    wrap(bar, "on_train_batch_end", on_batch_end)
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import islice
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
 from atoll.core.plans import SitePlan
 from atoll.integrations.trainers import (
@@ -25,18 +25,23 @@ from atoll.integrations.trainers import (
 )
 from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.join import terms_before_joining
+from atoll.patching import wrap
 
 
 def continue_curve(logger: Any, curve: str) -> None:
     """Have this class of TensorBoard logger write to a folder named `curve`, not after the time."""
-    own = logger.__init__
 
-    def init(self: object, log_dir: str, *args: Any, **options: Any) -> None:
+    def renamed(argument: Any) -> Any:
+        if not isinstance(argument, str):
+            return argument
         # The time, as in tb/20260131-0930, may be followed by /replica_0 and /rank_0.
-        folder = re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, log_dir)
-        own(self, folder, *args, **options)
+        return re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, argument)
 
-    logger.__init__ = init
+    def init(own: Callable[..., None], *args: Any, **options: Any) -> None:
+        # 0.4 passes the folder by position, and 0.5 by name.
+        own(*map(renamed, args), **{name: renamed(value) for name, value in options.items()})
+
+    wrap(logger, "__init__", init)
 
 
 class TitanLearner:
@@ -51,6 +56,8 @@ class TitanLearner:
     def connect(self) -> None:
         """Wrap the trainer's methods."""
         trainer, metrics = self._trainer, self._trainer.metrics_processor
+        is_0_4 = hasattr(metrics, "logger")
+        loggers = [metrics.logger] if is_0_4 else metrics.loggers
         for owner, name, wrapper in (
             (self._engine, "load_checkpoint", self._load_and_join),
             (self._engine, "optim_step", self._step),
@@ -58,12 +65,12 @@ class TitanLearner:
             (trainer, "microbatch_generator", self._own_batches),
             (trainer, "should_continue_training", self._should_continue),
             (getattr(trainer, "validator", None), "validate", self._validate),
-            (metrics, "log", self._show_loss),
+            (metrics, "log" if is_0_4 else "log_async", self._show_loss),
             (metrics, "log_validation", self._show_held_out_loss),
-            (metrics.logger, "log", self._log),
+            *((logger, "log", self._log) for logger in loggers),
         ):
             if owner is not None:
-                setattr(owner, name, partial(wrapper, getattr(owner, name)))
+                wrap(owner, name, wrapper)
 
     def _load_and_join(self, load: Callable[[], bool]) -> bool:
         is_loaded = load()
@@ -73,7 +80,7 @@ class TitanLearner:
         optimizers = list(engine.optim.optimizers)
         rate = float(optimizers[0].defaults["lr"])
         terms = terms_before_joining("", "", SiteOptions())
-        obstacle = IS_OFFLOADED if config.training.enable_cpu_offload else ""
+        obstacle = IS_OFFLOADED if _is_offloaded(config) else ""
         division = division_in(terms, self._trainer.gradient_accumulation_steps, obstacle)
         self._trainer.gradient_accumulation_steps //= division.b
         plan = SitePlan(
@@ -136,7 +143,7 @@ class TitanLearner:
             validate(*args)
 
     def _show_loss(
-        self, own: Callable[..., None], step: int, loss: float, *args: Any, **more: Any
+        self, own: Callable[..., None], step: int, loss: float | Tensor, *args: Any, **more: Any
     ) -> None:
         self.learner.show(loss=loss)
         own(step, loss, *args, **more)
@@ -150,3 +157,9 @@ class TitanLearner:
     def _log(self, own: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
         step = step_of_run(self.learner, self._config.training.steps)[0]
         own(metrics | figures_of_run(self.learner), step)
+
+
+def _is_offloaded(config: Any) -> bool:
+    if hasattr(config.training, "enable_cpu_offload"):  # 0.4
+        return bool(config.training.enable_cpu_offload)
+    return bool(config.parallelism.fsdp_enable_cpu_offloading)

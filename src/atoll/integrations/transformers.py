@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import copy
-from functools import cache, partial, wraps
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,7 @@ from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
 from atoll.learner.attach import Forwards
 from atoll.learner.island.zero import engine_of
 from atoll.learner.join import terms_before_joining
+from atoll.patching import wrap
 from atoll.protocol.invite import Invite
 
 ENDLESS = 10**9
@@ -107,15 +108,11 @@ class AtollCallback(TrainerCallback):
             trainer.args.ignore_data_skip = True  # the run knows which rows have been read
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
         self._trainer = trainer if makes_scheduler else None
-        if getattr(trainer.training_step, "func", None) != self._training_step:
-            trainer.training_step = partial(self._training_step, trainer.training_step)
-        handler = trainer.callback_handler
-        handler.on_log = partial(self._on_axis_of_run, type(handler).on_log, handler)
-        for callback in handler.callbacks:
+        wrap(trainer, "training_step", self._training_step)
+        wrap(trainer.callback_handler, "on_log", self._on_axis_of_run)
+        for callback in trainer.callback_handler.callbacks:
             if type(callback).__name__ == "ProgressCallback":
-                callback.on_step_end = partial(
-                    self._on_axis_of_run, type(callback).on_step_end, callback
-                )
+                wrap(callback, "on_step_end", self._on_axis_of_run)
 
     def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
@@ -125,17 +122,17 @@ class AtollCallback(TrainerCallback):
         return loss
 
     def _on_axis_of_run(
-        self, method: Callable[..., Any], owner: Any, args: Any, state: Any, *rest: Any, **more: Any
+        self, own: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
     ) -> Any:
         if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
             state = copy(state)
             state.global_step, state.max_steps = step_of_run(self.learner, self._own_steps)
-            bar = getattr(owner, "training_bar", None)
+            bar = getattr(getattr(own, "__self__", None), "training_bar", None)
             if bar is not None:
                 bar.total = state.max_steps
             if rest and isinstance(rest[-1], dict):  # the metrics to log
                 rest[-1].update(figures_of_run(self.learner))
-        return method(owner, args, state, *rest, **more)
+        return own(args, state, *rest, **more)
 
     def on_train_begin(
         self,
@@ -256,12 +253,12 @@ def _introduce_trainers() -> None:
     """Callbacks can neither see their Trainer nor give it more epochs, so wrap the method in which
     it computes them. Trainers without our callback aren't affected.
     """
-    own = getattr(Trainer, "set_initial_training_values", None)
-    if own is None:
+    if not hasattr(Trainer, "set_initial_training_values"):
         raise JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
 
-    @wraps(own)
-    def values(trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any) -> Any:
+    def values(
+        own: Any, trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any
+    ) -> Any:
         def values_for(arguments: Any) -> Any:
             return own(trainer, arguments, dataloader, *more, **options)
 
@@ -271,7 +268,7 @@ def _introduce_trainers() -> None:
                 return callback.divide_batch(args, values_for)
         return values_for(args)
 
-    Trainer.set_initial_training_values = values
+    wrap(Trainer, "set_initial_training_values", values)
 
 
 def _is_rl(args: TrainingArguments) -> bool:

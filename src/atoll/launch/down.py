@@ -124,6 +124,13 @@ class Teardown:
         """The folders of each part, by its name and place."""
         self._printed: dict[str, SiteOutput] = {}
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether the fetched model lacks its frozen tensors, although it isn't an adapter."""
+        from atoll.runs.export import PARTIAL  # deferred: torch takes seconds
+
+        return self.model is not None and any(self.model.glob(f"{PARTIAL}*"))
+
     def check_out(self, out: Path) -> None:
         """Raise SettingsError if the model couldn't be saved there."""
         run = self.run

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -18,6 +19,7 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines.part_files import digest_of
 from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
+from atoll.tensors import Layout
 
 if TYPE_CHECKING:  # it imports torch
     from atoll.runs.parameters import Parameters
@@ -37,6 +39,12 @@ class EarlierRun(msgspec.Struct, frozen=True):
     merges_as_new: bool
     layout: dict[str, Any]
     files: ModelFiles
+
+
+class _Origin(msgspec.Struct, frozen=True):
+    """What we need of an export's `atoll.json`."""
+
+    versions: tuple[int, ...]
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -83,6 +91,40 @@ def earlier_export(path: Path, what: str) -> Path | None:
 def note_in(model: Path) -> EarlierRun:
     """Read a fetched model's note. Raises SettingsError."""
     return _read(model / NOTE, EarlierRun)
+
+
+def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, Any]:
+    """A fetched model's tensors by their names in the run, as slices that are read on demand."""
+    from safetensors import SafetensorError, safe_open
+
+    saved: dict[tuple[Path, str], Any] = {}
+    for path in model.rglob("*.safetensors"):
+        try:
+            file = stack.enter_context(safe_open(path, "pt"))
+        except (OSError, SafetensorError) as error:
+            raise SettingsError(f"can't read {path} ({error}): restore it") from error
+        saved |= {(path.parent, name): file.get_slice(name) for name in file.keys()}  # noqa: SIM118
+    tensors = {}
+    for spec in Layout.from_dict(note.layout).tensors:
+        folder = model / note.files.folders.get(spec.name, "")
+        tensor = saved.get((folder, note.files.names.get(spec.name, spec.name)))
+        if tensor is None or tuple(tensor.get_shape()) != spec.shape:
+            raise SettingsError(f"{model} no longer has the run's {spec.name}: restore that folder")
+        tensors[spec.name] = tensor
+    return tensors
+
+
+@contextmanager
+def fetched_parameters(model: Path) -> Iterator[Parameters]:
+    """Read a fetched model, to export it again. Its run is gone."""
+    from atoll.runs.parameters import LazyTensors, Parameters  # deferred: torch takes seconds
+
+    note, origin = note_in(model), _read(model / "atoll.json", _Origin)
+    with ExitStack() as stack:
+        slices = open_tensors(model, note, stack)
+        tensors = LazyTensors(slices, lambda name: slices[name][...])
+        layout = Layout.from_dict(note.layout)
+        yield Parameters(note.run, layout, tensors, origin.versions, "fetched model", note.files)
 
 
 def note_new_start(run: str) -> None:

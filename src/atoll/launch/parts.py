@@ -27,7 +27,7 @@ from atoll.protocol.addresses import Address, is_loopback, parse_address
 from atoll.protocol.invite import Invite, read_invite, text_of, write_invite
 from atoll.protocol.passes import Role
 from atoll.protocol.private import write_private
-from atoll.protocol.site import KEEPS_OFF_HUB, SLICED, UNSLICED, WHOLE_LOOP
+from atoll.protocol.site import KEEPS_OFF_HUB, SLICED, UNSLICED, WAIT_FOR_OPTIMIZER, WHOLE_LOOP
 from atoll.runs.run_file import read_run_file, to_plain
 from atoll.runs.run_folder import LOOPBACK, RunFolder
 from atoll.runs.sites import HERE, SitesFile, SiteTable
@@ -127,6 +127,8 @@ def bare_parts(
         is_here, env = table.on == HERE, dict(table.env)
         if table in file.sites[1:]:
             env[KEEPS_OFF_HUB] = "1"
+        if file.launch.wait_for_optimizer:
+            env[WAIT_FOR_OPTIMIZER] = "1"
         if not run.run.budget:
             env[WHOLE_LOOP] = SLICED if run.run.divide_batch else UNSLICED
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)

@@ -15,10 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 
-from atoll.core.settings import SettingsError
-from atoll.launch.earlier_model import EarlierRun, note_in
+from atoll.launch.earlier_model import note_in, open_tensors
 from atoll.learner.run_terms import FirstContact
 from atoll.links import LinkError
 from atoll.links.choice import transport_for
@@ -44,7 +42,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
     note, endpoint = note_in(model), endpoint_of(invite)
     earlier = Layout.from_dict(note.layout)
     with ExitStack() as stack:
-        tensors = _open_tensors(model, note, earlier, stack)
+        tensors = open_tensors(model, note, stack)
         syncer = stack.enter_context(closing(FirstContact(endpoint, time.monotonic() + CONTACT_S)))
         # The new run may divide the model differently.
         terms = syncer.terms().for_model(earlier.numel)
@@ -72,27 +70,6 @@ def _upload(transport: Transport, connection: Connection, parcel: Parcel) -> Non
             if not error.retryable or time.monotonic() > transport.up.moved_s + CONTACT_S:
                 raise
         time.sleep(PAUSE_S)
-
-
-def _open_tensors(
-    model: Path, note: EarlierRun, layout: Layout, stack: ExitStack
-) -> dict[str, Any]:
-    """Each tensor by its name in the run, as a slice that is only read on demand."""
-    saved: dict[tuple[Path, str], Any] = {}
-    for path in model.rglob("*.safetensors"):
-        try:
-            file = stack.enter_context(safe_open(path, "pt"))
-        except (OSError, SafetensorError) as error:
-            raise SettingsError(f"can't read {path} ({error}): restore it") from error
-        saved |= {(path.parent, name): file.get_slice(name) for name in file.keys()}  # noqa: SIM118
-    tensors = {}
-    for spec in layout.tensors:
-        folder = model / note.files.folders.get(spec.name, "")
-        tensor = saved.get((folder, note.files.names.get(spec.name, spec.name)))
-        if tensor is None or tuple(tensor.get_shape()) != spec.shape:
-            raise SettingsError(f"{model} no longer has the run's {spec.name}: restore that folder")
-        tensors[spec.name] = tensor
-    return tensors
 
 
 def _tile_file(tensors: dict[str, Any], tiles: tuple[Tile, ...], number: int) -> Body:

@@ -28,6 +28,7 @@ from atoll.launch.core import Action, Answers, EndRun, Fail, LaunchCore, Show, T
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import Engine
 from atoll.launch.engines.calls import EngineError, last_line, printable
+from atoll.launch.engines.cards import described_cards
 from atoll.launch.engines.here import Here
 from atoll.launch.outputs import remove_part
 from atoll.launch.parts import Places, about, at_once
@@ -191,8 +192,16 @@ class Launch:
                     ask_to_retire(invite, part.name)
         at_once(self._probe, sites)
         at_once(self._restart, sites)
+        self._show_cards(sites)
         self.core.await_sites(time.monotonic())
         yield from self._follow()
+
+    def _show_cards(self, sites: list[Part]) -> None:
+        for site in sites:
+            there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
+            neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
+            if cards := described_cards(site, neighbours):
+                self.say(site.name, cards)
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
 from atoll.learner.join import join
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
+from atoll.patching import not_copied
 from atoll.protocol.invite import Invite
 
 LAST_LINE = (
@@ -105,7 +106,7 @@ class Forwards:
 
     def watch(self, model: nn.Module) -> None:
         """Watch this model until the learner closes."""
-        self._learner.hooks.append(model.register_forward_hook(self, with_kwargs=True))
+        self._learner.hooks.append(not_copied(model.register_forward_hook(self, with_kwargs=True)))
 
     def end_step(self) -> int:
         """Call this before reporting a step. Returns the step's tokens."""
@@ -114,14 +115,6 @@ class Forwards:
         self._evaluation.close()
         tokens, self._tokens = self._tokens, 0
         return tokens
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """When the model is copied or pickled, replace this hook with one that does nothing.
-
-        A pickled model has to load without Atoll. So the replacement comes from the standard
-        library: `nullcontext().__exit__` takes any arguments, and returns None.
-        """
-        return getattr, (nullcontext(), "__exit__")
 
     # Otherwise torch.compile would recompile the model for every new count.
     @torch.compiler.disable  # type: ignore[untyped-decorator]

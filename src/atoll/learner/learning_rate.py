@@ -15,6 +15,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from atoll.learner.learner import Learner
+from atoll.patching import wrap
 
 log = logging.getLogger("atoll.learner")
 _current: list[weakref.ReferenceType[Learner]] = []
@@ -68,16 +69,18 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     def at(fn: Callable[[int], float]) -> Callable[[int], float]:
         return lr_lambda(lambda share: fn(int(share * num_steps)))
 
-    def step(self: Any) -> None:
+    def step(own: Callable[[Any], None], self: Any, *_: object, **__: object) -> None:
         # Some schedulers raise an error beyond their last step.
         for _ in range(self.last_epoch, int(min(num_steps - 1, _progress() * num_steps))):
-            kind.step(self)
+            own(self)
 
-    kind = type(scheduler)
     if isinstance(scheduler, LambdaLR):
         scheduler.lr_lambdas = [at(fn) for fn in scheduler.lr_lambdas]
     else:  # a subclass, because an attribute would become part of the scheduler's saved state
-        scheduler.__class__ = type(kind.__name__, (kind,), {"step": step})
+        kind = type(scheduler)
+        looks = {"__module__": kind.__module__, "__doc__": kind.__doc__}
+        scheduler.__class__ = type(kind.__name__, (kind,), looks)
+        wrap(type(scheduler), "step", step)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about a step before the optimizer's
         scheduler.step()

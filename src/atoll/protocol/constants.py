@@ -10,7 +10,7 @@ import msgspec
 
 from atoll.protocol import WireError
 
-PROTOCOL = 9
+PROTOCOL = 10
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
 FORMAT = 13
 """The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if

@@ -38,6 +38,8 @@ CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
 """Set under `atoll up` for some sites, see `integrations/auto/own_files.py`."""
 MUST_TRAIN = "ATOLL_MUST_TRAIN"
 """Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
+WAIT_FOR_OPTIMIZER = "ATOLL_WAIT_FOR_OPTIMIZER"
+"""Set by `--wait-for-optimizer`, see `integrations/auto/no_optimizer.py`."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 

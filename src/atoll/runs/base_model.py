@@ -20,6 +20,7 @@ from torch import Tensor
 
 from atoll.core.settings import SettingsError
 from atoll.tensors.describe import digest
+from atoll.tensors.frozen import FrozenDigest
 from atoll.tensors.pieces import QUANTIZED
 
 FIX = (
@@ -48,14 +49,14 @@ def frozen_tensors(
         )
     missing: dict[str, list[str]] = {}
     for name, wanted in digests.items():
-        missing.setdefault(wanted, []).append(name)
+        missing.setdefault(FrozenDigest.read(wanted).sha256, []).append(name)
     # A learner may have rounded the values when it loaded them. Try what matched last first.
     dtypes = [torch.float32, torch.bfloat16, torch.float16]
     for stored in _tensors_in(Path(chosen) if chosen and Path(chosen).exists() else _fetch(base)):
         for dtype in dtypes:
             as_stored = dtype == torch.float32 or not stored.is_floating_point()
             tensor = stored if as_stored else stored.to(dtype)
-            names = missing.pop(digest("", tensor), ())
+            names = missing.pop(FrozenDigest.read(digest("", tensor)).sha256, ())
             if names:
                 yield from ((name, tensor.clone()) for name in names)
                 dtypes.sort(key=lambda other: other != dtype)

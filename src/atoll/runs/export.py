@@ -291,8 +291,10 @@ REMARK_OWN = (
 REMARK_PARTIAL = """
 
 **This isn't the whole model.** The frozen tensors are missing, so first load the base model that
-the sites loaded. The code below can't tell if it is another one. A complete export needs `--base`,
-with `atoll export` or `atoll down`, while the run's folder still exists."""
+the sites loaded. The code below can't tell if it is another one. To add the frozen tensors, give
+Atoll that base model, as a folder of safetensors files or a name on the Hub:
+`atoll export RUN --base BASE --out WHOLE`. If `atoll down` has fetched this folder, the run is
+gone: pass this folder as RUN."""
 LOAD_ADAPTER = """\
 import transformers
 from peft import PeftModel

@@ -45,7 +45,7 @@ from atoll.tensors import Layout
 from atoll.tensors.tiles import Tile, TileSpan
 
 FOLLOW_S = 60.0
-Source = Literal["syncer", "store", "snapshot", "site's copy"]
+Source = Literal["syncer", "store", "snapshot", "site's copy", "fetched model"]
 
 
 class NotPublishedError(ValueError):

@@ -46,6 +46,9 @@ class LaunchTable:
     """A bucket or a shared folder that holds the run, instead of the syncer's disk."""
     max_alone_s: prediction.Amount = 1800.0
     """A site ends when the syncer has been silent for this long; 0: never."""
+    wait_for_optimizer: bool = False
+    """Don't stop a command that updates weights without a torch optimizer, because that is only a
+    preparation."""
 
 
 @dataclass(frozen=True, slots=True)

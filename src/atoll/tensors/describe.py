@@ -5,7 +5,7 @@ use. The model isn't changed.
 
 * Tied tensors are merged once, under their first name. A head that is tied to the embedding counts
   as the embedding.
-* Frozen parameters (`requires_grad=False`) aren't merged, but their hashes are compared. For
+* Frozen parameters (`requires_grad=False`) aren't merged, but their digests are compared. For
   quantized ones only the names are compared, because their values depend on the library.
 * Persistent floating-point buffers are averaged, without the outer optimizer. All other buffers
   stay local, and so do the scales of frozen quantized layers, which never change.
@@ -14,6 +14,7 @@ use. The model isn't changed.
 from __future__ import annotations
 
 import hashlib
+import random
 import sys
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from atoll.tensors.frozen import SAMPLE_SIZE, FrozenDigest
 from atoll.tensors.pieces import QUANTIZED, Kind, TensorSpec
 from atoll.tensors.raw_bytes import byte_view
 from atoll.threads import thread_pool
@@ -123,7 +125,7 @@ def specs_of_tensors(tensors: Mapping[str, Tensor], embeddings: Container[str]) 
 
 
 def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
-    """sha256 over shape and values. The same values have the same digest in bf16 and in fp32.
+    """A frozen tensor's digest (`frozen.py`). The same values have the same digest in every dtype.
 
     A base model may have 70 billion frozen values, so several threads hash slices of the tensor.
     If it is sharded, all processes have to call this. Without `is_wanted`, a process only helps to
@@ -137,10 +139,24 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
     with _gathered(tensor) as whole:
         if not is_wanted:
             return ""
-        slices = torch.split(whole.detach().cpu().reshape(-1), DIGEST_SLICE_NUMEL)
+        values = whole.detach().cpu().reshape(-1)
+        slices = torch.split(values, DIGEST_SLICE_NUMEL)
         with thread_pool("digest", DIGEST_THREADS) as threads:
             hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
-    return hasher.hexdigest()
+        if not (values.is_floating_point() and len(values)):
+            return hasher.hexdigest()
+        dice = random.Random(repr(shape_of(tensor)))  # only `random()` is the same in every Python
+        sample = values[[int(dice.random() * len(values)) for _ in range(SAMPLE_SIZE)]].tolist()
+        return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()
+
+
+def _precision_of(slices: Sequence[Tensor]) -> str:
+    def fits(values: Tensor, dtype: torch.dtype) -> bool:
+        return values.dtype == dtype or torch.equal(values.to(dtype).float(), values.float())
+
+    halves = {"bf16": torch.bfloat16, "fp16": torch.float16}
+    exact = [name for name, dtype in halves.items() if all(fits(part, dtype) for part in slices)]
+    return "+".join(exact) or "fp32"
 
 
 @contextmanager

@@ -18,8 +18,9 @@ from functools import cached_property
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
+from atoll.tensors.frozen import is_same_tensor
 from atoll.tensors.partition import partition
-from atoll.tensors.pieces import QUANTIZED, FragmentLayout, Piece, TensorSpec
+from atoll.tensors.pieces import FragmentLayout, Piece, TensorSpec
 from atoll.tensors.tiles import ALIGN, TILE_NUMEL, Tile, tiles_of
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ class Layout:
     tensors: tuple[TensorSpec, ...]
     fragments: tuple[FragmentLayout, ...]
     frozen_digests: Mapping[str, str] = field(default_factory=dict)
-    """sha256 of each frozen tensor, by canonical name. They aren't merged."""
+    """The digest of each frozen tensor (`frozen.py`), by canonical name. They aren't merged."""
     tile_numel: int = TILE_NUMEL
 
     @classmethod
@@ -114,10 +115,10 @@ class Layout:
         return hashlib.sha256(text.encode()).hexdigest()
 
     def beside(self, run: Layout) -> Layout:
-        """This layout, for comparison with the run's: quantized tensors count as equal."""
+        """This layout, for comparison with the run's: rounding and quantizing don't count."""
         frozen = dict(self.frozen_digests)
         for name, digest in run.frozen_digests.items():
-            if name in frozen and QUANTIZED in (digest, frozen[name]):
+            if name in frozen and is_same_tensor(frozen[name], digest):
                 frozen[name] = digest
         return replace(self, frozen_digests=frozen)
 

@@ -6,6 +6,7 @@
            └ python       imports a trainer, which gets Atoll's callback         `hooks.py`
                           or steps an optimizer, which is found with its model   `any_loop.py`
                           and with its loop, whose end gets the final model      `last_lines.py`
+                          or trains without an optimizer, and is stopped         `no_optimizer.py`
 
 The learner and the supervisor talk past the launchers between them (`protocol/site.py`). A command
 either joins the run or is stopped: it never goes on training alone.

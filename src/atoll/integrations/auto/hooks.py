@@ -12,12 +12,13 @@ import logging
 import os
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from atoll.integrations.auto import own_files
+from atoll.patching import wrap
 from atoll.protocol import site
 
 SECOND_TRAINING = (
@@ -37,38 +38,51 @@ def watch_optimizers(torch: ModuleType) -> None:
         if not _has_trainer:
             _any_loop().before_step(optimizer)
 
-    loaders = torch.utils.data.DataLoader
-    own_iterator = loaders.__iter__
-
-    @wraps(own_iterator)
-    def iterator(loader: Any) -> Any:
+    def iterator(own: Callable[[Any], Any], loader: Any) -> Any:
         has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
         if _has_trainer or has_joined_itself:
-            return own_iterator(loader)
+            return own(loader)
         from atoll.integrations.auto.slices import watched
 
         with watched(loader):
-            return own_iterator(loader)
+            return own(loader)
 
     _pass_on_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
-    loaders.__iter__ = iterator
+    wrap(torch.utils.data.DataLoader, "__iter__", iterator)
+    if site.WAIT_FOR_OPTIMIZER not in os.environ:
+        _watch_backward(torch.autograd)
     if torch.distributed.is_available():
         _watch_process_group(torch.distributed)
 
 
+def _watch_backward(autograd: ModuleType) -> None:
+    """Prepare for a loop that will never step an optimizer."""
+
+    @cache
+    def updates() -> Any:
+        from atoll.integrations.auto.no_optimizer import UpdatesByHand
+
+        return UpdatesByHand()
+
+    def backward(own: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
+        if not _has_trainer and _loop is None and not _has_learner():
+            updates().before_backward(tensors)
+        own(tensors, *args, **options)
+
+    wrap(autograd, "backward", backward)
+
+
 def _watch_process_group(distributed: Any) -> None:
     """Most scripts with several processes end by destroying their group."""
-    own = distributed.destroy_process_group
 
-    @wraps(own)
-    def destroy_process_group(group: Any = None) -> None:
+    def destroy_process_group(own: Callable[[Any], None], group: Any = None) -> None:
         if _loop is not None and group in (None, distributed.group.WORLD):
             _loop.before_processes_part()
         own(group)
 
-    distributed.destroy_process_group = destroy_process_group
+    wrap(distributed, "destroy_process_group", destroy_process_group)
 
 
 def _pass_on_warnings() -> None:
@@ -199,11 +213,9 @@ def _refuse_second_training() -> None:
 
 def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
     """Call `hook` with the object before each call of a method."""
-    own = getattr(owner, name)
 
-    @wraps(own)
-    def method(self: object, *args: Any, **options: Any) -> Any:
+    def method(own: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:
         hook(self)
         return own(self, *args, **options)
 
-    setattr(owner, name, method)
+    wrap(owner, name, method)

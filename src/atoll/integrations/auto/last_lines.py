@@ -14,8 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from functools import wraps
 from typing import Any, NoReturn
 
 import torch
@@ -28,6 +26,7 @@ from atoll.learner import Learner, join
 from atoll.learner.errors import TrainingOver
 from atoll.learner.learning_rate import set_current
 from atoll.links.endpoint import find_invite
+from atoll.patching import not_copied, wrap
 from atoll.protocol import site
 from atoll.runs.watcher import announce_final_loss, fetch_status, tell_done
 
@@ -64,25 +63,17 @@ class LastLines:
         if has_ranks or not site.is_under_up():
             return
         atexit.register(self._finish_if_last_lines_failed)
-        hook = _ModelHook(self._before_use)
         for model in models:
-            handle = model.register_forward_pre_hook(_ModelHook(self._before_forward))
+            handle = not_copied(model.register_forward_pre_hook(self._before_forward))
             self._learner.hooks.append(handle)  # it would be in the way of `torch.jit.script`
-            # The other hooks stay, because the learner closes while torch goes through them.
-            model.register_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
-            # A script that goes back to its best checkpoint must get that, and not send it as work.
-            model.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
-        save = torch.save
-
-        @wraps(save)
-        def save_final(*args: Any, **options: Any) -> None:
-            self._before_use()
-            file = args[1] if len(args) > 1 else options.get("f")
-            if isinstance(file, str | os.PathLike):  # torch doesn't open it with Python's `open`
-                warn_if_shared(file)
-            save(*args, **options)
-
-        torch.save = save_final
+            # The other hooks stay, because the learner closes while torch goes through them. A
+            # script that goes back to its best checkpoint must get that, and not send it as work.
+            for register in (
+                model.register_state_dict_pre_hook,
+                model.register_load_state_dict_pre_hook,
+            ):
+                not_copied(register(self._before_use))
+        wrap(torch, "save", self._save)
 
     def run_has_ended(self) -> NoReturn:
         """End the loop."""
@@ -96,11 +87,20 @@ class LastLines:
         self._warn_if_not_merged()
         self._learner.close()
 
-    def _before_forward(self) -> None:
+    def _save(self, own: Callable[..., None], *args: Any, **options: Any) -> None:
+        self._before_use()
+        file = args[1] if len(args) > 1 else options.get("f")
+        if isinstance(file, str | os.PathLike):  # torch doesn't open it with Python's `open`
+            warn_if_shared(file)
+        own(*args, **options)
+
+    # Otherwise a compiled model would compile Atoll too.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_forward(self, *_: object) -> None:
         if not (torch.is_grad_enabled() and self._model.training):
             self._before_use()
 
-    def _before_use(self) -> None:
+    def _before_use(self, *_: object) -> None:
         """Before an evaluation, a save or a load: after the loop, wait for the final model."""
         if self._is_settled or _this_thread() != self._trainer:
             return
@@ -151,17 +151,3 @@ class LastLines:
 
 def _this_thread() -> tuple[int, int]:
     return os.getpid(), threading.get_ident()  # a forked process has its parent's thread ID
-
-
-class _ModelHook:
-    """A hook that doesn't keep a model from being compiled, copied or pickled."""
-
-    def __init__(self, function: Callable[[], None]) -> None:
-        self._function = function
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def __call__(self, *_: object) -> None:
-        self._function()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (nullcontext(), "__exit__")  # does nothing, see `Forwards.__reduce__`

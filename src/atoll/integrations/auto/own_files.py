@@ -20,6 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from atoll.patching import wrap
 from atoll.protocol import site
 from atoll.protocol.limits import LONGEST_REMARK
 
@@ -153,9 +154,5 @@ def separate_arguments(args: Any) -> None:
 
 def keep_off_hub(owner: type) -> None:
     """Disable a class's `push_to_hub`, unless this is the site that pushes."""
-
-    def push_to_hub(*_: object, **__: object) -> None:
-        log.warning(FIRST_PUSHES)
-
     if site.KEEPS_OFF_HUB in os.environ:
-        owner.push_to_hub = push_to_hub  # type: ignore[attr-defined]
+        wrap(owner, "push_to_hub", lambda *_, **__: log.warning(FIRST_PUSHES))

@@ -19,11 +19,7 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
-from itertools import cycle, islice
 from typing import ClassVar
-
-import msgspec
 
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.answers import Leftover, checked_states, syncer_in
@@ -168,34 +164,3 @@ def label_of(text: str, longest: int = 63) -> str:
     if plain == text and len(text) <= longest:
         return text
     return f"{plain[: longest - 9].rstrip('-')}-{zlib.crc32(text.encode()):08x}"
-
-
-def share_gpus(parts: Sequence[Part], gpus: Sequence[str]) -> list[Part]:
-    """Give each site on one machine its own GPUs. Sites that ask for none get one each, and only
-    share if there are too few.
-    """
-    sites = [part.table for part in parts if not part.is_syncer]
-    num_asked = sum(site.num_gpus for site in sites)
-    if num_asked > len(gpus):
-        names = ", ".join(site.name for site in sites if site.num_gpus)
-        raise EngineError(
-            f"{num_asked} GPUs are needed for {names}, but it has {len(gpus)}: lower gpus"
-        )
-    asked, rest = iter(gpus), cycle(gpus[num_asked:] or gpus)
-    can_divide = len(sites) > 1 and len(gpus) > 1
-    found = []
-    for part in parts:
-        own: list[str] = []
-        if not part.is_syncer and part.table.num_gpus:
-            own = list(islice(asked, part.table.num_gpus))
-        elif not part.is_syncer and can_divide:
-            own = [next(rest)]
-        env = ({"CUDA_VISIBLE_DEVICES": ",".join(own)} if own else {}) | part.table.env
-        found.append(msgspec.structs.replace(part, table=replace(part.table, env=env)))
-    return found
-
-
-LIST_GPUS = """\
-if [ -n "${CUDA_VISIBLE_DEVICES+set}" ]; then echo "$CUDA_VISIBLE_DEVICES" | tr , ' '
-else nvidia-smi --query-gpu=index --format=csv,noheader 2>/dev/null | grep -x '[0-9]*'; fi; true"""
-"""Shell code that prints the GPUs that we may use."""

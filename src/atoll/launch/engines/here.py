@@ -18,9 +18,10 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
 from atoll.deleting import IN_PART, delete_file, delete_own
-from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines import Engine
 from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import EngineError, call, last_line
+from atoll.launch.engines.cards import LIST_CARDS, Cards, share_cards
 from atoll.node.part import PART, SCRIPT, STOP_S, Part, PartState
 from atoll.node.state import STATE
 from atoll.protocol.addresses import Address
@@ -53,7 +54,7 @@ class Here(Engine):
         if any(part.table.nodes > 1 for part in parts):
             raise EngineError("this machine is only one node: remove `nodes`")
         self._num_sites = max(1, sum(not part.is_syncer for part in parts))
-        return share_gpus(parts, call(["sh", "-c", LIST_GPUS]).stdout.split())
+        return share_cards(parts, Cards.listed_in(call(["sh", "-c", LIST_CARDS]).stdout))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         home = self._parts / part.name

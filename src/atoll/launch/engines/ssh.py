@@ -13,9 +13,10 @@ from pathlib import Path
 from shlex import quote
 from tempfile import NamedTemporaryFile
 
-from atoll.launch.engines import LIST_GPUS, Engine, share_gpus
+from atoll.launch.engines import Engine
 from atoll.launch.engines.answers import Leftover, host_keys_in, server_in
 from atoll.launch.engines.calls import EngineError, call
+from atoll.launch.engines.cards import LIST_CARDS, Cards, share_cards
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launch.engines.shell import Shell
@@ -81,8 +82,8 @@ class Ssh(ShellEngine):
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes != len(self._nodes) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        gpus = [node.run(LIST_GPUS).split() for node in self._nodes]
-        return share_gpus(parts, min(gpus, key=len))
+        of_nodes = [Cards.listed_in(node.run(LIST_CARDS)) for node in self._nodes]
+        return share_cards(parts, min(of_nodes, key=lambda cards: len(cards.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)

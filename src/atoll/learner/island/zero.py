@@ -27,6 +27,7 @@ from atoll.learner.island.devices import HOST
 from atoll.learner.island.division import Box, Boxes
 from atoll.learner.island.ranks import explain_lost_connection
 from atoll.learner.island.weights import Weights
+from atoll.patching import wrap
 from atoll.tensors.describe import place_of, shape_of
 
 FLAT_COPIES = (
@@ -176,13 +177,13 @@ class ZeroSteps(Optimizer):
         # Stage 3 fills its groups only during a step.
         rest = [] if any(group["params"] for group in zero.optimizer.param_groups) else flats
         self.param_groups = [*zero.optimizer.param_groups, {"params": rest}]
-        zero.step = self.step
+        wrap(zero, "step", lambda _, *args, **options: self.step(*args, **options))
+        zero.step.zero_steps = self
 
     @classmethod
     def of(cls, engine: Any) -> ZeroSteps:
         """The one for this engine."""
-        found = getattr(engine.optimizer.step, "__self__", None)
-        return found if isinstance(found, cls) else cls(engine)
+        return getattr(engine.optimizer.step, "zero_steps", None) or cls(engine)
 
     @property
     def step_was_skipped(self) -> bool:

@@ -1,0 +1,80 @@
+"""Stops a command that trains without a torch optimizer, as Keras and fastai do.
+
+Atoll joins at an optimizer's first step, so such a command would train alone to its end at every
+site. Backward passes don't show that a command trains: it may be accumulating them, or estimating
+gradients before its real training. Weights that keep changing between them do.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from atoll.protocol import site
+from atoll.tensors.describe import local_shard
+
+MOST_UPDATES = 20
+"""A preparation may change the weights a few times, as when it prunes them in stages."""
+NUM_COMPARED = 1024
+ADVICE = (
+    "the command trains without a torch optimizer, as Keras and fastai do, so Atoll can't join the "
+    "run for it. Use an optimizer of torch.optim, or add learner = atoll.join(model) before the "
+    "loop, and learner.step(tokens=...) after each update. If the updates are a preparation, add "
+    "--wait-for-optimizer (in a run file: [launch] wait_for_optimizer = true)"
+)
+
+
+class UpdatesByHand:
+    """Call `before_backward` with each loss, until an optimizer has stepped."""
+
+    def __init__(self) -> None:
+        self._weights: Tensor | None = None
+        """Some values of the last layer, at the previous backward pass."""
+        self._layer_id = 0
+        self._num_updates = 0
+
+    def before_backward(self, loss: object) -> None:
+        """End the process once the weights have changed often enough."""
+        layer = _last_layer_of(loss)
+        if layer is None:
+            return
+        weights = local_shard(layer.detach()).flatten()[:NUM_COMPARED].clone()
+        before = self._weights if id(layer) == self._layer_id else None
+        self._weights, self._layer_id = weights, id(layer)
+        if before is None or torch.equal(before.cpu().nan_to_num(), weights.cpu().nan_to_num()):
+            return
+        self._num_updates += 1
+        if self._num_updates == MOST_UPDATES and not _script_uses_atoll():
+            site.refuse(ADVICE)
+
+
+def _last_layer_of(loss: object) -> nn.Parameter | None:
+    """The parameter that is closest to a loss in its graph."""
+    losses = loss if isinstance(loss, list | tuple) else [loss]
+    waiting = deque[Any](getattr(part, "grad_fn", None) for part in losses)
+    seen = set()
+    while waiting:
+        node = waiting.popleft()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        leaf = getattr(node, "variable", None)
+        # FSDP frees a layer's memory between its forward and backward pass.
+        if isinstance(leaf, nn.Parameter) and local_shard(leaf).untyped_storage().size():
+            return leaf
+        waiting.extend(earlier for earlier, _ in node.next_functions)
+    return None
+
+
+def _script_uses_atoll() -> bool:
+    """Whether code that has led here names Atoll. It will then join by itself when it is ready."""
+    for called in inspect.stack(context=0):
+        if not called.frame.f_globals.get("__name__", "").startswith("atoll."):
+            names = called.frame.f_code.co_names
+            if "atoll" in (name.partition(".")[0] for name in names):
+                return True
+    return False
