@@ -15,6 +15,7 @@ from contextlib import ExitStack
 import hypothesis
 import pytest
 
+import soft_gpu
 import warm
 
 # The tests' tensors are tiny, and the workers share the cores. More threads would only spin.
@@ -62,6 +63,14 @@ def default_signals() -> Iterator[None]:
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """A syncer in this process looks at its limits and its status five times as often."""
     monkeypatch.setattr("atoll.syncer.service.SWEEP_S", 0.2)
+
+
+@pytest.fixture
+def two_cards() -> dict[str, str]:
+    """The variables for a process with two software GPUs."""
+    if obstacle := soft_gpu.obstacle():
+        pytest.skip(obstacle)
+    return soft_gpu.environment(num_cards=2)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -1,20 +1,15 @@
-"""A pretend GPU, on which Atoll's code for CUDA and MPS runs unchanged.
+"""A pretend GPU, for what the software GPU (`soft_gpu/`) can't show.
 
-Tensors stay on the CPU, so autograd, DDP and FSDP2 work. A label on each storage says on which
-device it pretends to be. Only Atoll and the script see the labels; torch's own code doesn't.
+Tensors stay on the CPU. A label on each storage says on which device it pretends to be. Only Atoll
+and the script see the labels; torch's own code doesn't.
 
-The pretend GPU is as unhelpful as a real one may be:
-
-* An operation on tensors from two devices raises.
-* Work never finishes by itself. An event is incomplete the first time it is asked, and a copy to
-  pinned memory arrives only when the host has seen a later event complete.
 * Each stream counts its operations, and knows how far it has waited for the other streams (a vector
-  clock). Using memory without having waited for its last user is a fault, whatever the timing.
-* Each thread has its own current GPU, at first GPU 0. Selecting a GPU opens a context on it.
+  clock). Using memory without having waited for its last user is a fault, whatever the timing. The
+  software GPU only shows that if the wrong order happens to change a value.
 * Only the main thread may use MPS.
+* It counts the bytes that Atoll itself has on the device.
 
-It says nothing about kernels, NCCL, CUDA graphs or speed. `install` can't be undone, so call it in
-a process of its own.
+`install` can't be undone, so call it in a process of its own.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -42,10 +37,6 @@ Clock = Counter["Stream"]
 """For each stream, a number of its operations. `a |= b` takes the maximum of each."""
 
 faults: set[str] = set()
-waits: list[str] = []
-"""Where Atoll made the main thread wait for a GPU."""
-contexts: set[int] = set()
-"""The GPUs on which this process has a context."""
 allocated = Counter[str]()
 """The bytes that Atoll has on GPUs "now", and had at their "peak"."""
 _finished = Clock()
@@ -91,26 +82,15 @@ def _named(device: Any) -> torch.device:
 
 
 def _finish(clock: Clock) -> None:
-    """The host learns that this work is complete, so the copies in it arrive."""
-    with _lock, torch._C._DisableTorchDispatch(), torch._C.DisableTorchFunction():
-        _finished.__ior__(clock)
-        for stream, count in clock.items():
-            while stream.copies and stream.copies[0][0] <= count:
-                _, pinned, values = stream.copies.pop(0)
-                pinned.copy_(values)
-
-
-def _block(clock: Clock) -> None:
-    if threading.current_thread() is threading.main_thread() and _where():
-        waits.append(_where())
-    _finish(clock)
+    """The host learns that this work is complete."""
+    with _lock:
+        _finished.update(clock - _finished)
 
 
 class Stream:
     def __init__(self, device: Any = None):
         self.device = _named(device)
         self.clock = Clock()
-        self.copies: list[tuple[int, Tensor, Tensor]] = []
 
     def wait_stream(self, other: Stream | Event) -> None:
         with _lock:
@@ -134,7 +114,7 @@ class Event:
 
     def synchronize(self) -> None:
         self._was_asked = True
-        _block(self.clock)
+        _finish(self.clock)
 
 
 def _current_stream(device: Any = None) -> Stream:
@@ -142,9 +122,7 @@ def _current_stream(device: Any = None) -> Stream:
     return _thread.streams.get(device) or _default_streams.setdefault(device, Stream(device))
 
 
-def _select(gpu: int, opens_context: bool = True) -> int:
-    if opens_context:
-        contexts.add(gpu)
+def _select(gpu: int) -> int:
     earlier, _thread.gpu = _thread.gpu, gpu
     return earlier
 
@@ -155,7 +133,7 @@ def _on_gpu(gpu: int) -> Iterator[None]:
     try:
         yield
     finally:
-        _select(earlier, opens_context=False)
+        _select(earlier)
 
 
 def _set_stream(stream: Stream) -> None:
@@ -180,8 +158,6 @@ class Label:
         with _lock:
             allocated["now"] += self.counted
             allocated["peak"] = max(allocated["peak"], allocated["now"])
-        if device.type == "cuda":
-            contexts.add(device.index)
 
     def use(self, stream: Stream | None, writes: bool) -> None:
         known = _finished if stream is None else stream.clock
@@ -285,8 +261,6 @@ class _Operations(TorchDispatchMode):
         if "empty" in func.__name__:  # it only allocates
             result = func(*args, **kwargs)
             return place(result, places[0]) if places and destination != HOST else result
-        if _thread.is_seen and func not in COPIES:
-            _refuse_mixed(each for each in inputs if each.dim() or _device(each) != HOST)
         schema = func._schema.arguments
         given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
         changed = _tensors([given.get(each.name) for each in schema if each.is_write])
@@ -313,21 +287,12 @@ class _Operations(TorchDispatchMode):
         ends = [*map(_device, inputs), destination] if func in COPIES and _thread.is_seen else []
         to_host = bool(ends) and (destination or ends[0]) == HOST
         is_later = given.get("non_blocking", False)
-        if to_host and is_later and changed and _label(changed[0]):
-            stream.copies.append((stream.clock[stream], changed[0], args[1].clone()))
-            return changed[0]
         result = func(*args, **kwargs)
         if isinstance(result, bool | int | float) or (HOST in ends and not is_later):
-            _block(stream.clock)
+            _finish(stream.clock)
         for tensor in () if to_host else _tensors((result, changed)):
             place(tensor, stream.device, Clock({stream: stream.clock[stream]}))
         return result
-
-
-def _refuse_mixed(tensors: Iterable[Tensor]) -> None:
-    places = {str(_device(each)) for each in tensors}
-    if len(places) > 1:
-        raise RuntimeError(f"Expected all tensors to be on the same device: {sorted(places)}")
 
 
 def install() -> None:
@@ -338,7 +303,6 @@ def install() -> None:
     accelerator.current_stream, accelerator.set_stream = _current_stream, _set_stream
     accelerator.device_index = _on_gpu
     torch.cuda.set_device = lambda device: _select(_named(device).index)
-    torch.cuda.mem_get_info = lambda _: (80 * 10**9, 80 * 10**9)
     torch.cuda.get_device_name = lambda _: "pretend GPU"
     Tensor.record_stream = lambda tensor, stream: _label(tensor).recorded.add(stream)
     start = threading.Thread.start

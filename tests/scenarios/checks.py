@@ -5,7 +5,7 @@ both have been true while the model was wrong.
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
@@ -36,6 +36,8 @@ class Outcome:
     """The folder in which each site's command has saved its model, before it exited with 0."""
     installs: list[Install]
     witness: Witness
+    waits: set[str] = field(default_factory=set)
+    """Who has waited for the software GPU during a step."""
 
 
 def check_score(outcome: Outcome, task: Task) -> None:
@@ -72,6 +74,12 @@ def check_log(outcome: Outcome) -> None:
     in_export = sum(bit_sum(tensor.numpy()) for tensor in weights_in(outcome.export).values())
     in_log = sum(witness.bit_sums[newest] for newest in witness.newest.items())
     assert in_export == in_log, "the export isn't the log's newest model"
+
+
+def check_waits(outcome: Outcome) -> None:
+    """The trainer waits for its GPU, which shows that waits are seen. Atoll doesn't."""
+    assert any(wait.startswith("transformers.") for wait in outcome.waits)
+    assert not [wait for wait in outcome.waits if wait.startswith("atoll.")]
 
 
 def weights_in(folder: Path) -> dict[str, torch.Tensor]:

@@ -21,9 +21,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
+from unittest.mock import patch
 
 import tomli_w
 
+import soft_gpu
 import warm
 from atoll.runs.run_folder import free_port
 from atoll.store.places import store_at
@@ -74,6 +76,8 @@ class Scenario:
     """Sites whose loop starts again so late that the run ends first. They save nothing."""
     imports: tuple[str, ...] = ()
     """Libraries for a warm server of its own, so that they aren't imported at each start."""
+    has_gpu: bool = False
+    """Its sites share a software GPU, for which Atoll must never wait during a step."""
     is_cold: bool = False
     """Every process starts as it does for a user, and not as a fork."""
 
@@ -89,7 +93,8 @@ def play(scenario: Scenario, home: Path) -> Outcome:
         savers = [site.name for site in scenario.sites if site.name not in scenario.are_cut_off]
         saved = {name: home / "saved" / name for name in savers}
         installs = [install for _, install in rig.installs()]
-        return Outcome(home / "export", saved, installs, rig.witness)
+        waits = {*(home / "waits").read_text().splitlines()} if scenario.has_gpu else set()
+        return Outcome(home / "export", saved, installs, rig.witness, waits)
 
 
 class Rig:
@@ -113,7 +118,11 @@ class Rig:
             names = [site.name for site in scenario.sites]
             self._path = f"{stack.enter_context(ssh_boxes(home / 'boxes', names))}:{self._path}"
         self._warm = {warm.ADDRESS: "" if scenario.is_cold else os.environ[warm.ADDRESS]}
-        if scenario.imports:
+        if scenario.has_gpu:  # its server can't be a fork of one that already has torch
+            with patch.dict(os.environ, warm.cold(soft_gpu.environment())):
+                server = warm.server("soft_gpu.installed", "atoll", *scenario.imports)
+                self._warm = stack.enter_context(server)
+        elif scenario.imports:
             self._warm = stack.enter_context(warm.server("atoll", *scenario.imports))
         stack.callback(self._clean_up)
 

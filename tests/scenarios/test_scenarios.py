@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+import soft_gpu
 import warm
-from scenarios.checks import check_log, check_score, check_sites
+from scenarios.checks import check_log, check_score, check_sites, check_waits
 from scenarios.rig import MERGER, SYNCER, Scenario, Site, play
 from scenarios.tasks import Blobs, Sentences
 
@@ -24,11 +25,12 @@ TWO_RANKS = "torchrun --nproc-per-node 2 loop.py --parallel"
 ACCELERATE = "python accelerated.py"
 LIGHTNING = "python lightning_module.py"
 ON_CPU = "--use_cpu --bf16 false --save_strategy no"
+ON_GPU = "--bf16 --save_strategy no"
 BATCH = "--per_device_train_batch_size"
 # One machine scores 0.93 or more with this. With 120 steps of 4 rows, even it sometimes fails.
-LORA = f"{ON_CPU} {BATCH} 8 --gradient_accumulation_steps 2 --max_steps 240 --learning_rate 1e-2"
-TRAINER_LORA = f"python fine_tune.py --model tiny --data both --lora {LORA}"
-TRL_LORA = f"trl sft --model_name_or_path tiny --use_peft {LORA} --dataset_name"
+LORA = f"{BATCH} 8 --gradient_accumulation_steps 2 --max_steps 240 --learning_rate 1e-2"
+TRAINER_LORA = f"python fine_tune.py --model tiny --data both --lora {ON_GPU} {LORA}"
+TRL_LORA = f"trl sft --model_name_or_path tiny --use_peft {ON_CPU} {LORA} --dataset_name"
 TRAINER_FULL = (
     "python fine_tune.py --model HuggingFaceTB/SmolLM2-135M --data both "
     f"{ON_CPU} {BATCH} 2 --max_steps 40"
@@ -119,12 +121,13 @@ SCENARIOS = [
         imports=("lightning",),
     ),
     Scenario(
-        "trainer, lora, s3, kill",
+        "trainer, lora, gpu, s3, kill",
         Sentences(),
         (Site("ann", TRAINER_LORA), Site("bob", TRAINER_LORA)),
         store="s3",
         kills=("bob",),
         imports=("transformers.trainer", "peft"),
+        has_gpu=True,
     ),
     Scenario(
         "trl, lora, own data",
@@ -140,10 +143,14 @@ SCENARIOS = [
 @pytest.mark.filterwarnings("ignore")  # those of the trainers' libraries
 @pytest.mark.parametrize("scenario", SCENARIOS[1:], ids=lambda scenario: scenario.name)
 def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
+    if scenario.has_gpu and (obstacle := soft_gpu.obstacle()):
+        pytest.skip(obstacle)
     outcome = play(scenario, tmp_path)
     check_score(outcome, scenario.task)
     check_sites(outcome)
     check_log(outcome)
+    if scenario.has_gpu:
+        check_waits(outcome)
     shutil.rmtree(tmp_path)  # a real model takes gigabytes
 
 

@@ -1,6 +1,7 @@
-"""One process of a learner on the pretend GPU: trains to the end, and writes what it saw.
+"""One process of a learner on a GPU: trains to the end, and writes what it saw.
 
-Arguments: invite, record file, device, and any of the options that `main` looks for.
+Arguments: invite, record file, device, and any of the options that `main` looks for. With
+`pretend`, it installs the pretend GPU. Otherwise it has to be started on the software one.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from torch.distributed.fsdp import fully_shard
 
 import atoll
 import pretend_gpu
+import soft_gpu
 from atoll.learner.island import devices
 from atoll.tensors import sizes
 
@@ -48,7 +50,11 @@ def spread_over_two_gpus(model: nn.Module) -> None:
 
 def main() -> None:
     invite, record, device, *options = sys.argv[1:]
-    pretend_gpu.install()
+    is_pretend, new_waits = "pretend" in options, []
+    if is_pretend:
+        pretend_gpu.install()
+    else:
+        soft_gpu.watch_waits(new_waits.append)
     removed = WAITS.keys() & options
     for name in removed:
         setattr(WAITS[name][0], name, WAITS[name][1])
@@ -57,7 +63,7 @@ def main() -> None:
     if "WORLD_SIZE" in os.environ:
         device = f"cuda:{os.environ['RANK']}"
         torch.cuda.set_device(device)
-        dist.init_process_group("gloo")
+        dist.init_process_group("gloo" if is_pretend else "nccl")
     if "bf16" in options:
         torch.set_default_dtype(torch.bfloat16)
     model: nn.Module = new_model().to(device)
@@ -79,11 +85,11 @@ def main() -> None:
                 loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                pretend_gpu.waits.clear()
+                new_waits.clear()
                 # A loss may have the shape [1], as with DataParallel.
                 if not learner.step(tokens=torch.ones((), device=device), loss=loss[None]):
                     break  # this step may wait, to install the final model
-                waits += pretend_gpu.waits
+                waits += new_waits
                 if removed and pretend_gpu.faults:
                     sys.exit()
                 if step == 5 and "evaluates" in options:
@@ -98,8 +104,11 @@ def main() -> None:
         if not removed:
             raise
         seen = {"error": str(error)}
-    seen |= {"faults": sorted(pretend_gpu.faults), "waits": sorted(set(waits))}
-    seen |= {"device": device, "contexts": [f"cuda:{each}" for each in pretend_gpu.contexts]}
+    if is_pretend:
+        seen["faults"] = sorted(pretend_gpu.faults)
+    else:
+        contexts = [f"cuda:{card}" for card in (0, 1) if soft_gpu.library().has_context(card)]
+        seen |= {"waits": sorted(set(waits)), "device": device, "contexts": contexts}
     with Path(record).open("a") as out:
         out.write(json.dumps(seen) + "\n")  # one write, because all ranks append to this file
     if dist.is_initialized():

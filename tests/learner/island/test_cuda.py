@@ -1,4 +1,4 @@
-"""What only a real GPU can show. Skipped without one. `make test-gpu` runs these."""
+"""Skipped without a GPU. `make test-gpu` runs these on a real one, and CI on the software GPU."""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ what Atoll decides or computes.
                          may name a share of the run before which that doesn't apply
     SCENARIO_STEP_S      a pause in every step: a tiny model would outrun any network
     SCENARIO_TILE_NUMEL  smaller tiles, so that a small model gets several mergers
+
+On the software GPU, it adds to the file `waits` there who has waited for the card during a step.
 """
 
 from __future__ import annotations
@@ -98,13 +100,39 @@ def pace_steps(module: Any) -> None:
     module.Learner.step = paced
 
 
+def record_waits(module: Any) -> None:
+    """A step lasts from one call of `step` to the next. The last may wait for the final model."""
+    import soft_gpu
+
+    step, waits, has_stepped = module.Learner.step, [], False
+    soft_gpu.watch_waits(waits.append)
+
+    def recording(learner: Any, **report: Any) -> bool:
+        nonlocal has_stepped
+        goes_on = step(learner, **report)
+        if has_stepped and goes_on:
+            with Path(os.environ["SCENARIO_HOME"], "waits").open("a") as file:
+                file.write("".join(f"{wait}\n" for wait in set(waits)))
+        has_stepped = True
+        waits.clear()
+        return goes_on
+
+    module.Learner.step = recording
+
+
+def watch_steps(module: Any) -> None:
+    pace_steps(module)
+    if "soft_gpu.installed" in sys.modules:
+        record_waits(module)
+
+
 def shrink_tiles(module: Any) -> None:
     module.TILE_NUMEL = int(os.environ.get("SCENARIO_TILE_NUMEL", module.TILE_NUMEL))
 
 
 HOOKS = {
     "atoll.learner.island.jobs": record_installs,
-    "atoll.learner.learner": pace_steps,
+    "atoll.learner.learner": watch_steps,
     "atoll.syncer.settings": shrink_tiles,
 }
 

@@ -1,0 +1,106 @@
+"""A software GPU in the `cuda` slot of torch's CPU build.
+
+torch, transformers, accelerate and DeepSpeed take their real CUDA paths on it, unedited. The CPU
+does the arithmetic, but the card is as strict as a real one:
+
+* The host crashes if it reads the card's memory (`memory.h`), and mixing devices raises.
+* Copies and the optimizer's step run as late as their stream allows (`streams.h`).
+* `watch_waits` reports every time that the host waits for the card.
+
+It says nothing about real kernels, CUDA graphs or speed, and its NCCL is gloo under another name.
+It uses torch's private names, so it only fits the version in constraints.txt.
+
+Give a process the variables of `environment()`. There, `install()` has to come before torch is
+imported, as in `python -m soft_gpu -m pytest` or `python -m soft_gpu train.py`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+BUILD = HERE.parents[1] / "build" / "soft_gpu"
+LIBRARY, NUM_CARDS = "SOFT_GPU_LIBRARY", "SOFT_GPU_CARDS"
+
+
+def obstacle() -> str | None:
+    """Why the software GPU can't be used on this machine, if so."""
+    if sys.platform != "linux" or not metadata.version("torch").endswith("+cpu"):
+        return "the software GPU needs torch's CPU build for Linux: make TORCH=cpu"
+    return None if shutil.which("g++") else "the software GPU needs g++"
+
+
+def environment(num_cards: int = 1) -> dict[str, str]:
+    """The variables for a machine with so many cards. The first call compiles for 20 seconds."""
+    return {LIBRARY: str(_built()), NUM_CARDS: str(num_cards)}
+
+
+def _built() -> Path:
+    torch = metadata.distribution("torch")
+    sources = b"".join(path.read_bytes() for path in sorted([*HERE.glob("*.h"), HERE / "card.cpp"]))
+    built = BUILD / f"{torch.version}-{hashlib.sha256(sources).hexdigest()[:12]}.so"
+    BUILD.mkdir(parents=True, exist_ok=True)
+    with (BUILD / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several tests may begin at once
+        if not built.exists():
+            home, unfinished = torch.locate_file("torch"), BUILD / "unfinished.so"
+            command = ["g++", "-std=c++20", "-O1", "-shared", "-fPIC", HERE / "card.cpp"]
+            command += [f"-isystem{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"]
+            subprocess.run([*command, "-lc10", "-ltorch_cpu", "-o", unfinished], check=True)
+            unfinished.rename(built)
+    return built
+
+
+def install() -> None:
+    """Give this process its cards. That can't be undone."""
+    assert "torch" not in sys.modules, "torch only looks for a GPU while it is imported"
+    library()
+    plug_in()
+
+
+@cache
+def library() -> ctypes.CDLL:
+    """The first half of `install`, for a caller that imports torch itself."""
+    loaded = ctypes.CDLL(os.environ[LIBRARY])
+    loaded.bytes_used.restype = loaded.most_bytes_used.restype = ctypes.c_int64
+    loaded.has_context.restype = ctypes.c_bool
+    return loaded
+
+
+def plug_in() -> None:
+    """The second half of `install`."""
+    from soft_gpu import torch_cuda
+
+    cards = [str(card) for card in range(int(os.environ[NUM_CARDS]))]
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(cards)).split(",")
+    torch_cuda.plug_in(library(), len(set(cards) & set(visible)))
+
+
+def watch_waits(report: Callable[[str], None]) -> None:
+    """Call `report` whenever the main thread waits for a card. It gets the innermost function
+    outside torch, and the reason: "atoll.learner.learner:Learner.step: copy to host".
+    """
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+    def on_wait(why: bytes) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            return
+        frame = sys._getframe(1)
+        while frame.f_globals["__name__"].partition(".")[0] in ("torch", "soft_gpu"):
+            frame = frame.f_back
+        report(f"{frame.f_globals['__name__']}:{frame.f_code.co_qualname}: {why.decode()}")
+
+    library().call_on_wait(on_wait)
+    atexit.register(lambda _: library().call_on_wait(None), on_wait)  # keeps it alive until then

@@ -1,0 +1,103 @@
+// Puts the software GPU into the empty "cuda" slot of torch's CPU build. See __init__.py.
+#include <ATen/CPUGeneratorImpl.h>
+#include <ATen/detail/CUDAHooksInterface.h>
+#include <pthread.h>
+#include <torch/library.h>
+
+#include "operations.h"
+
+namespace at {
+
+// torch looks for a class of this name once, while it is imported.
+struct CUDAHooks final : CUDAHooksInterface {
+  CUDAHooks(CUDAHooksArgs) {}
+  void init() const override {}
+  bool isBuilt() const override { return true; }
+  bool isAvailable() const override { return soft_gpu::num_cards > 0; }
+  bool hasCUDA() const override { return soft_gpu::num_cards > 0; }
+  int getNumGPUs() const override { return soft_gpu::num_cards; }
+  DeviceIndex deviceCount() const override { return soft_gpu::num_cards; }
+  DeviceIndex getCurrentDevice() const override { return soft_gpu::current_card; }
+  DeviceIndex current_device() const override { return soft_gpu::current_card; }
+  bool hasPrimaryContext(DeviceIndex card) const override { return soft_gpu::used_cards >> card & 1; }
+  bool isPinnedPtr(const void* pointer) const override { return soft_gpu::pinned_block_at(pointer); }
+  Allocator* getPinnedMemoryAllocator() const override { return &soft_gpu::pinned_allocator; }
+  Allocator* getCUDADeviceAllocator() const override { return &soft_gpu::card_allocator; }
+  Generator getNewGenerator(DeviceIndex) const override { return detail::createCPUGenerator(); }
+
+  const Generator& getDefaultGenerator(DeviceIndex) const override {
+    return detail::getDefaultCPUGenerator();
+  }
+};
+REGISTER_CUDA_HOOKS(CUDAHooks)
+
+}  // namespace at
+
+namespace soft_gpu {
+
+template <c10::BoxedKernel::BoxedKernelFunction* kernel>
+torch::CppFunction boxed() {
+  return torch::CppFunction::makeFromBoxedFunction<kernel>();
+}
+
+// It is never destroyed, because that would remove its kernels.
+torch::Library& new_library(const char* name) {
+  return *new torch::Library(torch::Library::IMPL, name, DispatchKey::CUDA, __FILE__, __LINE__);
+}
+
+bool reads_no_values(const c10::FunctionSchema& schema) {
+  const c10::AliasInfo* alias = schema.returns().empty() ? nullptr : schema.returns()[0].alias_info();
+  bool is_view = alias && !alias->isWrite();
+  return is_view || schema.name() == "aten::set_" || schema.name() == "aten::is_set_to";
+}
+
+void register_kernels() {
+  torch::Library& aten = new_library("aten");
+  torch::Library& collectives = new_library("c10d");
+  aten.impl("empty.memory_format", empty);
+  aten.impl("empty_strided", empty_strided);
+  aten.impl("resize_", resize);
+  aten.impl("copy_", copy);
+  aten.impl("record_stream", boxed<do_nothing>());
+  new_library("_").fallback(boxed<run_on_host_views>());
+  // torch would prefer its generic kernels to that fallback, and some of those call each other.
+  c10::Dispatcher& dispatcher = c10::Dispatcher::singleton();
+  for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
+    optional<OperatorHandle> op = dispatcher.findSchema(name);
+    if (!op || !op->hasKernelForDispatchKey(DispatchKey::CPU)) continue;
+    std::string overload = c10::toString(name);
+    if (name.name.starts_with("c10d::")) {
+      collectives.impl(overload.c_str(), boxed<run_on_host_views>());
+    } else if (name.name.starts_with("aten::") && !op->hasKernelForDispatchKey(DispatchKey::CUDA)) {
+      bool is_plain = reads_no_values(op->schema());
+      aten.impl(overload.c_str(), is_plain ? boxed<run_unchanged>() : boxed<run_on_host_views>());
+    }
+  }
+}
+
+void after_fork_in_child() {
+  mutex = new std::recursive_mutex;  // the old one belongs to the parent's thread
+  is_bad_fork = used_cards != 0;
+}
+
+// What Python calls.
+extern "C" {
+
+void plug_in(int count) {
+  num_cards = count;
+  c10::impl::registerDeviceGuard(at::kCUDA, new Backend);
+  c10::SetAllocator(at::kCUDA, &card_allocator);
+  at::setHostAllocator(at::kCUDA, &pinned_allocator);
+  pthread_atfork([] { mutex->lock(); }, [] { mutex->unlock(); }, after_fork_in_child);
+  register_kernels();
+}
+
+void call_on_wait(void (*callback)(const char* why)) { on_wait = callback; }
+void resize_to(c10::StorageImpl* storage, int64_t size) { resize_storage(storage, size); }
+int64_t bytes_used(int card) { return used_bytes[card]; }
+int64_t most_bytes_used(int card) { return peak_bytes[card]; }
+bool has_context(int card) { return used_cards >> card & 1; }
+
+}  // extern "C"
+
+}  // namespace soft_gpu
