@@ -4,6 +4,8 @@
 #   TORCH=cpu | default | torch==2.12.1   override the torch build that setup picks
 #   VENV_FLAGS=--system-site-packages     reuse this machine's Python packages, especially torch
 #   PYTEST_FLAGS="-k quorum -x"           passed to pytest
+#   ROWS="trl timm --newest"              passed to the suite of `make test-trainers`
+#   SCRIPTS=~/clones                      where that suite finds the scripts that have no package
 
 PYTHON ?= python3
 TORCH ?= auto
@@ -22,7 +24,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,jax,lightning,plots,ray,sentences
+EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,jax,lightning,plots,ray,sentences,trainers
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000
@@ -31,7 +33,7 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-trainers demo docs test test-scenarios test-slow test-long test-simulated test-power test-all test-engines test-gpu check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
@@ -42,6 +44,7 @@ help:
 	@echo 'make test-power  plant bugs, and see which tests find them; needs root'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
+	@echo 'make test-trainers  run other trainers alone and at two sites; ROWS="trl timm" for some'
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
 	@echo 'make check     check format, lint, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
@@ -79,26 +82,16 @@ setup: $(STAMP)
 
 setup-extras: $(EXTRAS_STAMP)
 
-# Trainers that need older libraries get an environment of their own, on top of .venv.
+# The lower bounds in pyproject.toml, and Weights & Biases, in an environment on top of .venv.
 SITE_PACKAGES := -c 'import site; print(site.getsitepackages()[0])'
-define layered
+OLDEST := transformers==4.50.0 accelerate==1.1.0 datasets==4.0.0 peft==0.14.0 wandb
+build/oldest/ready: $(EXTRAS_STAMP)
 	$(BIN)/python -m venv $(@D)
 	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/under.pth"
-	$(@D)/bin/pip install --quiet --no-compile "$$(grep '^torch==' constraints.txt)" $(1)
-endef
-
-# It imports torchaudio and torchvision, whose builds on PyPI don't work with torch's CPU build.
-build/llamafactory/ready: $(EXTRAS_STAMP)
-	$(call layered,llamafactory==0.9.5)
-	$(@D)/bin/pip uninstall --quiet --yes torchaudio torchvision
-	touch "$$($(@D)/bin/python $(SITE_PACKAGES))/torchaudio.py" $@
-
-# The lower bounds in pyproject.toml, and Weights & Biases.
-build/oldest/ready: $(EXTRAS_STAMP)
-	$(call layered,transformers==4.50.0 accelerate==1.1.0 datasets==4.0.0 peft==0.14.0 wandb)
+	$(@D)/bin/pip install --quiet --no-compile "$$(grep '^torch==' constraints.txt)" $(OLDEST)
 	touch $@
 
-setup-trainers: build/llamafactory/ready build/oldest/ready
+setup-oldest: build/oldest/ready
 
 demo: $(STAMP)
 	@$(BIN)/atoll demo
@@ -135,7 +128,7 @@ test-simulated: $(STAMP)
 test-power: $(EXTRAS_STAMP)
 	@$(BIN)/python -u scripts/plant_bugs.py $(BUGS)
 
-test-all: $(EXTRAS_STAMP) setup-trainers
+test-all: $(EXTRAS_STAMP) setup-oldest
 	$(BIN)/python scripts/lab.py
 	$(PYTEST) -m 'heavy or not heavy' $(PYTEST_FLAGS)
 
@@ -143,6 +136,9 @@ test-all: $(EXTRAS_STAMP) setup-trainers
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
 	$(PYTEST) -m heavy tests/engines $(PYTEST_FLAGS)
+
+test-trainers: $(EXTRAS_STAMP)
+	@PYTHONPATH=tests $(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
 
 test-gpu: $(STAMP)
 	@$(BIN)/python scripts/gpu_report.py

@@ -1,0 +1,72 @@
+"""A row of the table: one trainer with one command, as described in `rows/NAME/row.toml`."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+HERE = Path(__file__).resolve().parent
+BUILD = HERE.parents[1] / "build" / "trainers"
+Verdict = Literal["works", "saves no time", "stops with advice", "fails", "silently wrong"]
+
+
+class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys of a `row.toml`. A table `[variants.NAME]` in it is another row, with other values
+    for some keys. The folder's other files are the user's: they are copied to the working folder.
+    """
+
+    name: str
+    folder: Path
+    title: str
+    packages: list[str]
+    """The trainer's own package comes first."""
+    left_out: list[str] = []
+    """Dependencies that aren't installed, because they need a GPU."""
+    overrides: list[str] = []
+    """Versions that are installed although the trainer asks for others."""
+    script: str | None = None
+    """For a script that has no package: its path in the folder that `--scripts` names."""
+    example: str
+    """Where the config comes from, with its batch and accumulation."""
+    prepare: str | None = None
+    """A shell command that puts `inputs/` into the trainer's format."""
+    command: str
+    """With `{rate}`, `{script}`, and `{site}` as in `atoll up`."""
+    rate: float
+    """One machine's best learning rate, within a factor of three. `--tune` checks that."""
+    env: dict[str, str] = {}
+    cards: int = 0
+    """How many software GPUs a site has."""
+    tokenizer: str = "llama"
+    """The model in `inputs/` whose tokens the rows are made of, unless they are pictures."""
+    saved: str
+    """A pattern that matches what the trainer has saved, once for each site."""
+    replaced: str = "nothing"
+    """What differs from the example for lack of a GPU."""
+    expected: Verdict = "works"
+
+    @property
+    def file(self) -> Path:
+        return self.folder / "row.toml"
+
+    @property
+    def scorer(self) -> Path:
+        return self.folder / "score.py"
+
+    @property
+    def pins(self) -> Path:
+        return self.folder / "pins.txt"
+
+
+def all_rows() -> list[Row]:
+    rows = []
+    for file in sorted(HERE.glob("rows/*/row.toml")):
+        table = {"name": file.parent.name, "folder": file.parent, **tomllib.loads(file.read_text())}
+        variants = table.pop("variants", {})
+        rows.append(msgspec.convert(table, Row))
+        for name, changes in variants.items():
+            rows.append(msgspec.convert(table | changes | {"name": f"{table['name']}-{name}"}, Row))
+    return rows

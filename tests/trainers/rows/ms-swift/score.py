@@ -1,0 +1,12 @@
+"""Scores an adapter, with the template `default`. ms-swift only saves checkpoints."""
+
+import scoring
+
+
+def losses_of(path):
+    if path is not None and not scoring.is_export(path):
+        path = scoring.last_of(path.glob("checkpoint-*"))
+    return scoring.peft_losses(path, "### Human:\n{}\n\n### Assistant:\n")
+
+
+scoring.main(losses_of)

@@ -1,0 +1,72 @@
+"""The two tables in docs/trainers.md. Each row of the suite replaces its own line in both."""
+
+from __future__ import annotations
+
+import subprocess
+
+from trainers.play import Player
+from trainers.row import HERE, all_rows
+from trainers.verdict import Alone, Together, judge, share_of_different
+
+PAGE = HERE.parents[1] / "docs" / "trainers.md"
+RESULTS = ("trainer", "result", "rows at each site", "different rows", "gain: export / own files")
+DETAILS = ("trainer", "versions", "example", "replaced", "rows", "loss alone", "rounds")
+LIBRARIES = ("transformers", "accelerate")
+"""Their versions matter to Atoll as much as the trainer's."""
+LONGEST_REASON = 90
+
+
+def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]:
+    """A row's cells, by their headings. Shares are of one machine's figure."""
+    verdict, reason = judge(alone, together)
+    result = f"**{verdict}**" if verdict == "silently wrong" else verdict
+    if reason is not None:
+        result += f": {reason[:LONGEST_REASON]}".replace("|", "/")
+    counts, num_rows = together.received.rows_by_site().values(), alone.received.num_rows
+    cells = dict.fromkeys(RESULTS + DETAILS, "–") | {
+        "trainer": player.row.title,
+        "result": result,
+        "versions": _versions(player),
+        "example": player.row.example,
+        "replaced": player.row.replaced,
+        "rows": f"{num_rows:,}",
+        "loss alone": f"{alone.untrained_loss:.2f} → {alone.loss:.2f}",
+    }
+    if together.export_loss is not None:
+        exported = alone.share_of_gain(together.export_loss)
+        saved = min(map(alone.share_of_gain, together.saved_losses))
+        cells["rows at each site"] = " + ".join(f"{count / num_rows:.0%}" for count in counts)
+        cells["different rows"] = f"{share_of_different(alone, together):.0%}"
+        cells["gain: export / own files"] = f"{exported:.0%} / {saved:.0%}"
+        cells["rounds"] = str(together.num_rounds)
+    return cells
+
+
+def _versions(player: Player) -> str:
+    row, environment = player.row, player.environment
+    if row.script is None:
+        own = environment.version_of(row.packages[0])
+    else:
+        folder = (player.scripts / row.script).parent
+        asked = ["git", "-C", folder, "rev-parse", "--short=7", "HEAD"]
+        own = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.strip()
+    others = [
+        f"{name} {version}" for name in LIBRARIES if (version := environment.version_of(name))
+    ]
+    return ", ".join([own or "not from Git", *others])
+
+
+def write(cells: dict[str, str]) -> None:
+    lines = PAGE.read_text().split("\n")
+    titles = [row.title for row in all_rows()]
+    for headings in (RESULTS, DETAILS):
+        first = lines.index(_line(headings)) + 2
+        end = lines.index("", first)
+        by_title = {line.split("|")[1].strip(): line for line in lines[first:end]}
+        by_title[cells["trainer"]] = _line(tuple(cells[heading] for heading in headings))
+        lines[first:end] = [by_title[title] for title in titles if title in by_title]
+    PAGE.write_text("\n".join(lines))
+
+
+def _line(cells: tuple[str, ...]) -> str:
+    return f"| {' | '.join(cells)} |"
