@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +19,15 @@ OTHERS = "#8c2d04"
 THIRD = "#cc7a29"
 QUIET = "#7a7a9e"
 PALE = "#d9dde1"
+
+
+def call(command: str, folder: Path) -> None:
+    """Run a command of this environment, as a user would in that folder."""
+    print(f"$ {command}", flush=True)
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "HF_DATASETS_CACHE": str(folder.parent / "cache")}
+    environment.setdefault("OMP_NUM_THREADS", "1")  # beside other work, threads only wait
+    subprocess.run(command.split(), cwd=folder, env=environment, check=True)
 
 
 def parser_of(doc: str | None) -> argparse.ArgumentParser:

@@ -19,15 +19,15 @@ from typing import Any
 
 import tomli_w
 import torch
-from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
+from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
 from atoll.launch.earlier_model import note_in
 from atoll.runs.run_folder import RUNS, invite_at
 from atoll.runs.watcher import fetch_status
-from common import parser_of, write_results
+from common import call, parser_of, write_results
 from own_data.tasks import definitions
-from same_config.real import MODEL, NUM_HELD_OUT, call, loss_of
 
+MODEL, NUM_HELD_OUT = "distilbert/distilgpt2", 200
 BREAK_AT = 0.4
 TRL = (
     "trl sft --dataset_name data --per_device_train_batch_size 4 --use_cpu --bf16 false "
@@ -39,6 +39,18 @@ CASES = {
     "lora": (f"{MODEL} --use_peft --learning_rate 2e-4 --max_steps 160", {}),
     "new": ("untrained --learning_rate 2e-3 --max_steps 800", {"start": "new"}),
 }
+
+
+@torch.no_grad()
+def loss_of(saved: str | Path, texts: list[str]) -> float:
+    """The loss per token on these texts. `saved` may be an adapter, which names its base model."""
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
+    tokenizer.pad_token = tokenizer.eos_token
+    model = AutoModelForCausalLM.from_pretrained(saved, dtype=torch.float32).eval()
+    ended = [text + tokenizer.eos_token for text in texts]
+    batch = tokenizer(ended, padding=True, return_tensors="pt")
+    labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
+    return round(float(model(**batch, labels=labels).loss), 4)
 
 
 def save_untrained_model(folder: Path) -> None:

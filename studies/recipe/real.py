@@ -24,10 +24,9 @@ import transformers
 import trl
 
 from atoll.demo.trainer.model import to_hf_config
-from common import parser_of, write_results
+from common import call, parser_of, write_results
 from recipe.study import tuned
 from recipe.tasks import COOLDOWN, WARMUP, Decoder
-from same_config.real import call
 
 NUM_SITES, ROW_S = 8, 0.15
 COUNTED = Path(__file__).resolve().parents[1] / "same_config" / "counted.py"

@@ -94,7 +94,6 @@ class Case:
 CASES = {
     "diffusers' LoRA": Case(LORA),
     "diffusers' LoRA, one site killed": Case(LORA, (0.05, 0.05), kills_after_steps=60),
-    "timm": Case(TIMM),
     "timm, one site killed": Case(TIMM, kills_after_steps=100),
     "transformers": Case(CLM),
     "diffusers' new model at four sites": Case(UNCONDITIONAL, (0, 0, 0, 0)),

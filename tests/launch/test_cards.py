@@ -74,6 +74,8 @@ def test_shared_card_is_pointed_out() -> None:
         (NVIDIA_SMI, {}, Cards(["0", "1", "2"])),
         (NVIDIA_SMI, {CUDA: "2,1"}, Cards(["2", "1"])),
         (NVIDIA_SMI, {CUDA: ""}, Cards([])),
+        (NVIDIA_SMI, {CUDA: "-1"}, Cards([])),
+        (NVIDIA_SMI, {CUDA: "GPU-8f6e-41,MIG-1/2"}, Cards(["GPU-8f6e-41", "MIG-1/2"])),
         (AMD_SMI, {}, Cards(["0", "1"])),
         (ROCM_SMI, {}, Cards(["0", "1"])),
         (AMD_SMI, {HIP: "1"}, Cards(["1"], (HIP, CUDA))),

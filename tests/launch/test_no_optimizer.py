@@ -31,6 +31,13 @@ for step in range(100):
     model(noisy).square().mean().backward()
     rows[:16] += 0.001 * noisy.grad.sign()
 """
+ODD_WAYS = """
+table = torch.nn.Parameter(torch.eye(4).to_sparse())
+torch.sparse.sum(table).backward()
+compiled = torch.compile(lambda batch: model(batch).sum().backward(), backend="eager")
+for batch in rows.split(128):
+    compiled(batch)
+"""
 JOINS_LATER = f"{BY_HAND}\nimport atoll\natoll.attach(model, optimizer)"
 
 
@@ -50,7 +57,11 @@ def test_updates_by_hand_are_stopped_early_unless_the_user_says_otherwise(
 
 @pytest.mark.parametrize(
     ("preparation", "options"),
-    [(GRADIENTS + ADVERSARIAL_INPUT, ()), (JOINS_LATER, ()), (BY_HAND, ("--wait-for-optimizer",))],
+    [
+        (GRADIENTS + ADVERSARIAL_INPUT + ODD_WAYS, ()),
+        (JOINS_LATER, ()),
+        (BY_HAND, ("--wait-for-optimizer",)),
+    ],
     ids=["only gradients", "joins by itself", "the user says so"],
 )
 def test_preparation_is_not_stopped(run: Run, preparation: str, options: tuple[str, ...]) -> None:

@@ -58,6 +58,7 @@ def _add_devices(num_cards: int) -> None:
 
     torch.version.cuda = "13.0"
     torch._C._cuda_init = torch._C._cuda_getArchFlags = _do_nothing
+    torch._C._cuda_canDeviceAccessPeer = lambda *_: True
     torch._C._cuda_getDeviceCount = lambda: num_cards
     torch._C._cuda_getDevice = torch._C._accelerator_getDeviceIndex
     torch._C._cuda_setDevice = torch._C._accelerator_setDeviceIndex

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -127,6 +128,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the trainers are stopped
     try:
         sys.exit(main())
     except KeyboardInterrupt:

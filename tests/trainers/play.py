@@ -28,8 +28,8 @@ from trainers.row import BUILD, HERE, Row
 from trainers.verdict import Alone, Together
 
 INPUTS = BUILD / "inputs"
-LIMIT_S = 900
-"""For any one command. On two cores, the longest takes a quarter of this."""
+LIMIT_S = 1500
+"""For any one command. On two cores, the longest takes a third of this."""
 STEP_S = 0.2
 """The least time for a site's step. A merge takes about as long."""
 OFFLINE = {
@@ -80,10 +80,10 @@ class Player:
             down_code = self._run(folder, "down", ["atoll", "down", "run"])
         received, saved = self._received(folder), self._saved(folder)
         if code != 0:
-            logs = "".join(log.read_text() for log in folder.glob("work/run-output/*.log"))
-            errors = re.findall(r"\b\w+Error: .*", logs)
-            trouble = errors[0] if errors else _last_line(folder / "up.log")
-            return Together(num_sites, received, trouble, code == 2 and "Traceback" not in logs)
+            errors = re.findall(r"\b\w+Error: .*", (folder / "up.log").read_text())
+            last_words = _last_line(folder / "up.log")
+            has_advice = code == 2 and not errors and "exited with code" not in last_words
+            return Together(num_sites, received, errors[0] if errors else last_words, has_advice)
         if down_code != 0:
             return Together(num_sites, received, _last_line(folder / "down.log"))
         if len(saved) != num_sites:

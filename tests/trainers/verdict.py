@@ -15,8 +15,8 @@ LEAST_SHARE = 0.9
 """Of one machine's gain, and of its different rows."""
 EARLY_SHARE = 0.25
 """Advice comes too late if a site has trained on more than this share of one machine's rows."""
-SCHEDULE_GAP = 0.15
-"""Half of a cosine, stretched over the whole run, is 0.32 away from the whole one."""
+SCHEDULE_GAP = 0.08
+"""Sites that follow the run's schedule step by step are within 0.01 of one machine's."""
 LEAST_STANDARD_ERRORS = 10
 """One machine's gain has to be so many times the noise, or a share of it would mean nothing."""
 

@@ -58,7 +58,7 @@ class TitanLearner:
         trainer, metrics = self._trainer, self._trainer.metrics_processor
         is_0_4 = hasattr(metrics, "logger")
         loggers = [metrics.logger] if is_0_4 else metrics.loggers
-        for owner, name, wrapper in (
+        wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
             (self._engine, "load_checkpoint", self._load_and_join),
             (self._engine, "optim_step", self._step),
             (self._engine, "save_checkpoint", self._save),
@@ -68,7 +68,8 @@ class TitanLearner:
             (metrics, "log" if is_0_4 else "log_async", self._show_loss),
             (metrics, "log_validation", self._show_held_out_loss),
             *((logger, "log", self._log) for logger in loggers),
-        ):
+        ]
+        for owner, name, wrapper in wrappers:
             if owner is not None:
                 wrap(owner, name, wrapper)
 

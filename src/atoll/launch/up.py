@@ -200,7 +200,8 @@ class Launch:
         for site in sites:
             there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
             neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
-            if cards := described_cards(site, neighbours):
+            cards = described_cards(site, neighbours)
+            if cards and self._engine(site.name).divides_cards:
                 self.say(site.name, cards)
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:

@@ -69,7 +69,7 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     def at(fn: Callable[[int], float]) -> Callable[[int], float]:
         return lr_lambda(lambda share: fn(int(share * num_steps)))
 
-    def step(own: Callable[[Any], None], self: Any, *_: object, **__: object) -> None:
+    def step(own: Callable[[Any], None], self: Any, *_args: object, **_options: object) -> None:
         # Some schedulers raise an error beyond their last step.
         for _ in range(self.last_epoch, int(min(num_steps - 1, _progress() * num_steps))):
             own(self)

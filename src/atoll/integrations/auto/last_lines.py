@@ -68,11 +68,8 @@ class LastLines:
             self._learner.hooks.append(handle)  # it would be in the way of `torch.jit.script`
             # The other hooks stay, because the learner closes while torch goes through them. A
             # script that goes back to its best checkpoint must get that, and not send it as work.
-            for register in (
-                model.register_state_dict_pre_hook,
-                model.register_load_state_dict_pre_hook,
-            ):
-                not_copied(register(self._before_use))
+            not_copied(model.register_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
+            not_copied(model.register_load_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
         wrap(torch, "save", self._save)
 
     def run_has_ended(self) -> NoReturn:

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from atoll.protocol import site
-from atoll.tensors.describe import local_shard
 
 MOST_UPDATES = 20
 """A preparation may change the weights a few times, as when it prunes them in stages."""
@@ -37,15 +36,16 @@ class UpdatesByHand:
         self._layer_id = 0
         self._num_updates = 0
 
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def before_backward(self, loss: object) -> None:
         """End the process once the weights have changed often enough."""
         layer = _last_layer_of(loss)
-        if layer is None:
+        if layer is None or (layer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return
-        weights = local_shard(layer.detach()).flatten()[:NUM_COMPARED].clone()
+        weights = layer.detach().flatten()[:NUM_COMPARED].to("cpu", copy=True).nan_to_num()
         before = self._weights if id(layer) == self._layer_id else None
         self._weights, self._layer_id = weights, id(layer)
-        if before is None or torch.equal(before.cpu().nan_to_num(), weights.cpu().nan_to_num()):
+        if before is None or torch.equal(before, weights):
             return
         self._num_updates += 1
         if self._num_updates == MOST_UPDATES and not _script_uses_atoll():
@@ -63,11 +63,16 @@ def _last_layer_of(loss: object) -> nn.Parameter | None:
             continue
         seen.add(node)
         leaf = getattr(node, "variable", None)
-        # FSDP frees a layer's memory between its forward and backward pass.
-        if isinstance(leaf, nn.Parameter) and local_shard(leaf).untyped_storage().size():
+        if type(leaf) is nn.Parameter and _is_readable(leaf):
             return leaf
         waiting.extend(earlier for earlier, _ in node.next_functions)
     return None
+
+
+def _is_readable(parameter: Tensor) -> bool:
+    if parameter.layout != torch.strided or parameter.is_meta:
+        return False
+    return parameter.untyped_storage().size() > 0  # FSDP frees it until the backward pass needs it
 
 
 def _script_uses_atoll() -> bool:

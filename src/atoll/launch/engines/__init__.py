@@ -56,6 +56,8 @@ class Engine(ABC):
     """Whether its machines can share a folder with others."""
     takes_tunnels: ClassVar[bool] = False
     """Whether sites at any place can reach a syncer here, through SSH."""
+    divides_cards: ClassVar[bool] = False
+    """Whether its sites share machines, whose GPUs Atoll divides among them (`cards.py`)."""
     keys: ClassVar[tuple[str, ...]] = ()
     """Which of `folder`, `image` and `options` mean something here."""
 

@@ -13,6 +13,7 @@ A site that has the machine to itself and asks for nothing is left alone. So is 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -37,7 +38,7 @@ amd_cards() {
 if [ -n "${HIP_VISIBLE_DEVICES+set}" ]; then echo "hip $HIP_VISIBLE_DEVICES"
 elif [ -n "${CUDA_VISIBLE_DEVICES+set}" ]; then echo "$CUDA_VISIBLE_DEVICES"
 else nvidia-smi --query-gpu=index --format=csv,noheader | grep -x '[0-9][0-9]*' || amd_cards
-fi 2>/dev/null | tr , ' '"""
+fi 2>/dev/null; true"""
 """Shell code that prints the cards that we may use, after the word `hip` if `HIP` names them."""
 
 
@@ -50,14 +51,19 @@ class Cards(NamedTuple):
     @classmethod
     def listed_in(cls, answer: str) -> Cards:
         """Read what `LIST_CARDS` has printed."""
-        words = answer.split()
-        return cls(words[1:], (HIP, CUDA)) if words[:1] == ["hip"] else cls(words)
+        return cls(_cards_in(answer), (HIP, CUDA) if "hip" in answer.split() else (CUDA,))
+
+
+def _cards_in(text: str) -> list[str]:
+    """Their numbers or UUIDs. `-1` is the customary way to choose none."""
+    words = text.replace(",", " ").split()
+    return [word for word in words if re.fullmatch(r"[0-9]+|(GPU|MIG)-[\w/-]+", word)]
 
 
 def cards_of(part: Part) -> list[str]:
     """The cards that a part's variables choose. Empty if they choose none, or don't choose."""
     env = part.table.env
-    return env.get(HIP, env.get(CUDA, "")).replace(",", " ").split()
+    return _cards_in(env.get(HIP, env.get(CUDA, "")))
 
 
 def share_cards(parts: Sequence[Part], cards: Cards) -> list[Part]:

@@ -40,6 +40,7 @@ class Here(Engine):
 
     poll_s = 0.0
     is_always_paid = True
+    divides_cards = True
     loses_files = False
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:

@@ -69,6 +69,7 @@ class Ssh(ShellEngine):
     is_always_paid = True
     loses_files = False
     takes_tunnels = True
+    divides_cards = True
     keys = ("folder",)
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:

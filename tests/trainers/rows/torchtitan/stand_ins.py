@@ -36,6 +36,15 @@ def adapt_fsdp(fsdp):
     policy = fsdp.MixedPrecisionPolicy
     fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **rest: policy(**rest)
     fsdp.FSDPModule.set_unshard_in_backward = lambda *_: None
+    shard = fsdp.fully_shard
+
+    def fully_shard(module, mesh, dp_mesh_dims=None, **options):
+        """This torch only takes the mesh's axes by name if the parameters are DTensors already."""
+        shard(module, mesh=mesh[dp_mesh_dims.shard] if dp_mesh_dims else mesh, **options)
+        for part in module if isinstance(module, list) else [module]:
+            part.set_force_sum_reduction_for_comms(True)  # gloo lacks NCCL's other reductions
+
+    fsdp.fully_shard = fully_shard
 
 
 after_import("torchtitan.distributed.fsdp", adapt_fsdp)
