@@ -1,4 +1,4 @@
-"""The two ways in which Atoll gets into other people's code. Neither may show from outside.
+"""The two ways of getting into other people's code. Both leave as few traces as possible.
 
 Libraries inspect each other: unsloth builds a method from the signature and the docstring of
 `push_to_hub`. And scripts pickle their models, to load them later without Atoll.

@@ -59,7 +59,7 @@ def test_sites_cannot_ask_for_more_cards_than_there_are() -> None:
 def test_site_that_chooses_its_own_cards_keeps_them_to_itself() -> None:
     chooser = Part("reef", SiteTable("own", env={CUDA: "1"}))
     parts = share_cards([chooser, *sites_asking(0)], Cards(list("012"), (HIP, CUDA)))
-    assert [part.table.env for part in parts] == [{CUDA: "1"}, {HIP: "0,2", CUDA: "0,2"}]
+    assert [part.table.env for part in parts] == [{HIP: "1", CUDA: "1"}, {HIP: "0,2", CUDA: "0,2"}]
 
 
 def test_shared_card_is_pointed_out() -> None:

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 # Through `.data`, as fastai does it, torch doesn't count the change.
 BY_HAND = """
 for step in range(300):
+    model[0](rows[:16]).square().mean().backward()
     model(rows[:16]).square().mean().backward()
     for weight in model.parameters():
         weight.data -= 0.01 * weight.grad

@@ -128,6 +128,13 @@ def test_one_changed_value_is_noticed_at_the_same_precision() -> None:
     assert layout_of_base(changed, torch.float32).beside(run) != run
 
 
+def test_added_tokens_are_noticed_at_another_precision() -> None:
+    changed = checkpoint(torch.bfloat16)
+    changed[-1] += 0.01
+    run = layout_of_base(checkpoint(torch.bfloat16))
+    assert layout_of_base(changed, torch.float16).beside(run) != run
+
+
 def test_run_of_0_5_is_joined_by_its_hashes_and_garbled_digests_match_nothing() -> None:
     mine = layout_of_base(checkpoint(torch.bfloat16))
     sha256 = mine.frozen_digests["base"].partition(":")[0]

@@ -21,6 +21,7 @@ import sys
 import time
 from pathlib import Path
 
+import soft_gpu
 from trainers import table
 from trainers.environments import installed
 from trainers.play import INPUTS, BrokenRowError, Player
@@ -28,10 +29,9 @@ from trainers.row import HERE, Row, all_rows
 from trainers.verdict import judge
 
 TABLE_SITES = 2
-NO_SCRIPTS = (
-    "{} isn't in the folder of --scripts. Clone huggingface/diffusers, "
-    "huggingface/pytorch-image-models and karpathy/nanoGPT from GitHub into one folder, and add "
-    "SCRIPTS=FOLDER to the `make` command"
+GET_SCRIPTS = (
+    "Clone huggingface/diffusers, huggingface/pytorch-image-models and karpathy/nanoGPT from "
+    "GitHub into one folder, and add SCRIPTS=FOLDER to the `make` command"
 )
 
 
@@ -75,18 +75,24 @@ def tune(player: Player) -> bool:
     return min(losses, key=losses.__getitem__) == rate
 
 
+def lacks_script(row: Row, scripts: Path | None) -> bool:
+    return row.script is not None and not (scripts and (scripts / row.script).exists())
+
+
 def try_row(row: Row, options: argparse.Namespace) -> bool:
     """Whether the row ends as expected."""
-    if row.script and not (options.scripts and (options.scripts / row.script).exists()):
-        raise BrokenRowError(NO_SCRIPTS.format(row.script))
+    if lacks_script(row, options.scripts):
+        raise BrokenRowError(f"{row.script} is missing. {GET_SCRIPTS}")
+    if row.cards and (obstacle := soft_gpu.obstacle()):
+        raise BrokenRowError(obstacle)
     print("  installing")
     player = Player(row, installed(row, options.newest), options.scripts)
     if options.tune:
         return tune(player)
     print("  training alone")
     alone = player.alone(row.rate)
-    if not alone.received.num_rows:
-        raise BrokenRowError("the probe has recognised no row in what the model received")
+    if not any(any(process.rates) for process in alone.received.processes):
+        raise BrokenRowError("the probe has recognised no row, or no learning rate")
     if not alone.has_learned:
         raise BrokenRowError(f"one machine hardly learns: {alone.untrained_loss} -> {alone.loss}")
     print(f"  training at {options.sites} sites")
@@ -108,7 +114,11 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
 def main() -> int:
     rows = all_rows()
     options = parse_options([row.name for row in rows])
-    rows = [row for row in rows if row.name in options.rows or not options.rows]
+    if options.rows:
+        rows = [row for row in rows if row.name in options.rows]
+    elif options.scripts is None:
+        print(f"not run: {', '.join(row.name for row in rows if row.script)}. {GET_SCRIPTS}")
+        rows = [row for row in rows if not row.script]
     make_inputs()
     unexpected = []
     for number, row in enumerate(rows, 1):

@@ -40,13 +40,16 @@ class Received:
             counts[process.site] += len(process.rows)
         return counts
 
-    def num_different(self, among_first: int) -> int:
-        """How many of the run's first rows are different. After many epochs, all rows have been
-        read even if the sites read the same ones, so a caller asks about one epoch.
+    def num_different(self, among_last: int) -> int:
+        """How many of the run's last rows are different. After many epochs, all rows have been
+        read even if the sites read the same ones, so a caller asks about one epoch. Not about the
+        first: it includes the whole batches that every site has prefetched before it joins.
         """
-        share = min(1.0, among_first / max(1, self.num_rows))
-        firsts = [process.rows[: round(share * len(process.rows))] for process in self.processes]
-        return len(set().union(*firsts))
+        share = min(1.0, among_last / max(1, self.num_rows))
+        ends = [
+            process.rows[::-1][: round(share * len(process.rows))] for process in self.processes
+        ]
+        return len(set().union(*ends))
 
 
 def read_probe(folder: Path, decode: Callable[[list[int]], str]) -> Received:

@@ -36,6 +36,7 @@ GOOD = run_on(ROWS[:60], ROWS[60:])
         (run_on(ROWS, ROWS), "saves no time"),
         (run_on(ROWS[:50], ROWS[:50]), "silently wrong"),
         (run_on(ROWS[:50], ROWS[50:], FALLING[:50]), "silently wrong"),
+        (run_on(ROWS[:70], ROWS[:29:-1]), "silently wrong"),
         (replace(GOOD, export_loss=2.3), "silently wrong"),
         (replace(GOOD, saved_losses=[2.1, math.nan]), "silently wrong"),
         (replace(run_on([1], [2]), export_loss=None, has_advice=True), "stops with advice"),

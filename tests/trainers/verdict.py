@@ -13,6 +13,8 @@ from trainers.row import Verdict
 
 LEAST_SHARE = 0.9
 """Of one machine's gain, and of its different rows."""
+MOST_ROWS = 1.15
+"""All sites together, as a share of one machine's rows."""
 EARLY_SHARE = 0.25
 """Advice comes too late if a site has trained on more than this share of one machine's rows."""
 SCHEDULE_GAP = 0.08
@@ -72,15 +74,20 @@ def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
         return "saves no time", None
     if share_of_different(alone, together) < LEAST_SHARE:
         return "silently wrong", "rows are missed"
+    if together.received.num_rows > MOST_ROWS * alone.received.num_rows:
+        return "silently wrong", "the run is longer than its config"
     reference = alone.received.processes[0].rates
-    gaps = [schedule_gap(reference, process.rates) for process in together.received.processes]
-    if min(gaps) > SCHEDULE_GAP:  # a site that came late has only seen the schedule's end
+    processes = together.received.processes
+    # A site that came late has only seen the schedule's end.
+    least_steps = LEAST_SHARE * max(len(process.rates) for process in processes)
+    curves = [process.rates for process in processes if len(process.rates) >= least_steps]
+    if max(schedule_gap(reference, rates) for rates in curves) > SCHEDULE_GAP:
         return "silently wrong", "the rate follows another schedule"
     return "works", None
 
 
 def share_of_different(alone: Alone, together: Together) -> float:
-    """The different rows in the run's first epoch, as a share of those in one machine's."""
+    """The different rows in the run's last epoch, as a share of those in one machine's."""
     epoch_rows = alone.epoch_rows
     return together.received.num_different(epoch_rows) / alone.received.num_different(epoch_rows)
 

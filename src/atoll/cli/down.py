@@ -168,8 +168,9 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         )
         if teardown.is_partial:
             print(
-                "  it only has the trained tensors. Its README.md loads them into your base model. "
-                f"For a whole model: atoll export {teardown.model} --base BASE --out FOLDER"
+                "  it only has the trained tensors: see its README.md. Unless the base model is "
+                "quantized, this makes a whole model:\n"
+                f"  atoll export {teardown.model} --base BASE --out FOLDER"
             )
     if teardown.output:
         print(f"the logs and other files are in {teardown.output}")

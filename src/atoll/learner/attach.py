@@ -9,6 +9,7 @@ optimizer's hook ends it with an exception, `TrainingOver`.
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -98,6 +99,8 @@ class Forwards:
 
     def __init__(self, learner: Learner):
         self._learner = learner
+        self._lock = threading.Lock()
+        """DataParallel calls the model in a thread for each card."""
         self._evaluation = ExitStack()
         self._tokens = 0
         """Tokens trained on in this step."""
@@ -122,14 +125,15 @@ class Forwards:
         trains = torch.is_grad_enabled()
         if model.training and not trains:
             return  # part of a training step, as in a GAN
-        if trains:
-            self._evaluation.close()
-            self._tokens += num_tokens((args, kwargs))
-            self.loss = next(
-                (tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None
-            )
-        elif self._learner.misses_steps:  # false once the pause has been announced
-            self._evaluation.enter_context(self._learner.busy("evaluation"))
+        with self._lock:
+            if trains:
+                self._evaluation.close()
+                self._tokens += num_tokens((args, kwargs))
+                self.loss = next(
+                    (tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None
+                )
+            elif self._learner.misses_steps:  # false once the pause has been announced
+                self._evaluation.enter_context(self._learner.busy("evaluation"))
 
 
 def num_tokens(batch: object) -> int:

@@ -291,10 +291,10 @@ REMARK_OWN = (
 REMARK_PARTIAL = """
 
 **This isn't the whole model.** The frozen tensors are missing, so first load the base model that
-the sites loaded. The code below can't tell if it is another one. To add the frozen tensors, give
-Atoll that base model, as a folder of safetensors files or a name on the Hub:
-`atoll export RUN --base BASE --out WHOLE`. If `atoll down` has fetched this folder, the run is
-gone: pass this folder as RUN."""
+the sites loaded. The code below can't tell if it is another one. Unless they are quantized, you can
+add the frozen tensors with `atoll export RUN --base BASE --out WHOLE`. BASE has them as
+safetensors: a file, a folder, or a name on the Hub. If `atoll down` has fetched this folder, pass
+it as RUN."""
 LOAD_ADAPTER = """\
 import transformers
 from peft import PeftModel

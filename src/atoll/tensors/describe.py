@@ -146,7 +146,8 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
         if not (values.is_floating_point() and len(values)):
             return hasher.hexdigest()
         dice = random.Random(repr(shape_of(tensor)))  # only `random()` is the same in every Python
-        sample = values[[int(dice.random() * len(values)) for _ in range(SAMPLE_SIZE)]].tolist()
+        places = [int(dice.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
+        sample = values[[*places, -1]].tolist()  # added tokens are an embedding's last rows
         return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()
 
 

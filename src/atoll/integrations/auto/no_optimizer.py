@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from atoll.protocol import site
 
@@ -31,10 +32,9 @@ class UpdatesByHand:
     """Call `before_backward` with each loss, until an optimizer has stepped."""
 
     def __init__(self) -> None:
-        self._weights: Tensor | None = None
-        """Some values of the last layer, at the previous backward pass."""
-        self._layer_id = 0
-        self._num_updates = 0
+        self._seen: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        """By layer: some of its last values, and how often they have changed. A step may have
+        several backward passes, each with another last layer."""
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def before_backward(self, loss: object) -> None:
@@ -43,12 +43,10 @@ class UpdatesByHand:
         if layer is None or (layer.is_cuda and torch.cuda.is_current_stream_capturing()):
             return
         weights = layer.detach().flatten()[:NUM_COMPARED].to("cpu", copy=True).nan_to_num()
-        before = self._weights if id(layer) == self._layer_id else None
-        self._weights, self._layer_id = weights, id(layer)
-        if before is None or torch.equal(before, weights):
-            return
-        self._num_updates += 1
-        if self._num_updates == MOST_UPDATES and not _script_uses_atoll():
+        before, num_updates = self._seen.get(layer, (weights, 0))
+        has_changed = not torch.equal(before, weights)
+        self._seen[layer] = weights, num_updates + has_changed
+        if has_changed and num_updates + 1 == MOST_UPDATES and not _script_uses_atoll():
             site.refuse(ADVICE)
 
 

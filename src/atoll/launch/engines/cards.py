@@ -7,8 +7,8 @@ A site that asks for a number of cards gets that many. The others divide the res
     8       2, -                0,1     2,3,4,5,6,7
     2       -, -, -             0       1       0       there are too few, so they share
 
-A site that has the machine to itself and asks for nothing is left alone. So is a site whose own
-`env` chooses its cards.
+A site that has the machine to itself and asks for nothing is left alone. A site whose own `env`
+chooses its cards keeps them to itself.
 """
 
 from __future__ import annotations
@@ -82,6 +82,8 @@ def share_cards(parts: Sequence[Part], cards: Cards) -> list[Part]:
         )
 
     given: dict[str, Sequence[str]] = {}
+    if HIP in cards.variables:  # the machine's own value would override a site's choice
+        given |= {site.name: cards_of(site) for site in choosing}
     for site in asking:
         given[site.name], free = free[: site.table.num_gpus], free[site.table.num_gpus :]
     if len(sites) > 1 and cards.names:
