@@ -85,13 +85,13 @@ def test_frozen_digest_is_of_values_not_of_dtype() -> None:
     assert rounded.fingerprint() == Layout.from_module(model.float(), 3).fingerprint()
 
 
-def layout_of_base(weight: torch.Tensor, *dtypes: torch.dtype) -> Layout:
+def layout_of_base(weight: torch.Tensor, *dtypes: torch.dtype, P: int = 1) -> Layout:
     """A site has cast this frozen weight to each of these dtypes in turn."""
     for dtype in dtypes:
         weight = weight.to(dtype)
-    model = nn.Linear(1, 1)
+    model = nn.Linear(8, 8)
     model.base = nn.Parameter(weight, requires_grad=False)
-    return Layout.from_module(model, 1)
+    return Layout.from_module(model, P)
 
 
 def checkpoint(dtype: torch.dtype) -> torch.Tensor:

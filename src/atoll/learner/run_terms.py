@@ -86,11 +86,10 @@ class FirstContact:
             try:
                 self._ask("PUT", LAYOUT, json.dumps(mine.to_dict()).encode())
             except RefusedError as refused:
-                theirs = self.layout() if refused.status == 409 else None
-                if theirs is None:
+                if refused.status != 409 or self.layout() is None:
                     raise
-        if theirs is None:
-            return mine
+            # Another site may have been just ahead of us, with its base model in another dtype.
+            theirs = self.layout() or mine
         difference = first_difference(mine.beside(theirs), theirs)
         if difference:
             raise LinkError(
