@@ -36,7 +36,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     command: str
     """With `{rate}`, `{script}`, and `{site}` as in `atoll up`."""
     rate: float
-    """One machine's best learning rate, within a factor of three. `--tune` checks that."""
+    """It should be one machine's best learning rate. `--tune` compares it with two others."""
     env: dict[str, str] = {}
     cards: int = 0
     """How many software GPUs a site has."""

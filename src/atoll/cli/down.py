@@ -169,7 +169,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         if teardown.is_partial:
             print(
                 "  it only has the trained tensors: see its README.md. Unless the base model is "
-                "quantized, this makes a whole model:\n"
+                "quantized, this makes a whole model from its safetensors files:\n"
                 f"  atoll export {teardown.model} --base BASE --out FOLDER"
             )
     if teardown.output:

@@ -22,9 +22,10 @@ MOST_UPDATES = 20
 NUM_COMPARED = 1024
 ADVICE = (
     "the command trains without a torch optimizer, as Keras and fastai do, so Atoll can't join the "
-    "run for it. Use an optimizer of torch.optim, or add learner = atoll.join(model) before the "
-    "loop, and learner.step(tokens=...) after each update. If the updates are a preparation, add "
-    "--wait-for-optimizer (in a run file: [launch] wait_for_optimizer = true)"
+    "run for it. Use an optimizer of torch.optim. Or call atoll.join(model) before the loop and "
+    "its step() after each update, as from a callback, and pass --steps: see docs/your-loop.md. If "
+    "the updates are only a preparation, add --wait-for-optimizer (in a run file: [launch] "
+    "wait_for_optimizer = true)"
 )
 
 
@@ -32,7 +33,7 @@ class UpdatesByHand:
     """Call `before_backward` with each loss, until an optimizer has stepped."""
 
     def __init__(self) -> None:
-        self._seen: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._seen: Any = WeakIdKeyDictionary()
         """By layer: some of its last values, and how often they have changed. A step may have
         several backward passes, each with another last layer."""
 
