@@ -71,11 +71,10 @@ class Player:
         folder = self._folder(f"{num_sites}-sites")
         self._prepare(folder)
         up = ["atoll", "up", "--name", "run", *["--site", "here"] * num_sites, "--"]
+        command = shlex.split(self._command(self.row.rate))
         variables = self._probing(folder, num_sites) | {"PROBE_STEP_S": str(STEP_S)}
         try:
-            code = self._run(
-                folder, "up", up + shlex.split(self._command(self.row.rate)), variables
-            )
+            code = self._run(folder, "up", [*up, *command], variables)
         finally:
             down_code = self._run(folder, "down", ["atoll", "down", "run"])
         received, saved = self._received(folder), self._saved(folder)
@@ -105,7 +104,8 @@ class Player:
         """Of everything that one machine's training depends on."""
         row = self.row
         own = set(row.folder.glob("*.*")) - {row.file, row.pins, row.scorer}
-        files = [INPUTS / "llama/model.safetensors", HERE / "inside/probe.py", *sorted(own)]
+        own |= {self.scripts / row.script} if row.script else set()
+        files = sorted({HERE / "inputs.py", *HERE.glob("inside/*.py"), *own})
         parts = command, row.prepare, row.env, row.cards, self.environment.pins
         return hashlib.sha256(repr((parts, [*map(Path.read_bytes, files)])).encode()).hexdigest()
 

@@ -89,7 +89,7 @@ class FirstContact:
                 if refused.status != 409 or self.layout() is None:
                     raise
             # Another site may have been just ahead of us, with its base model in another dtype.
-            theirs = self.layout() or mine
+            theirs = theirs or self.layout() or mine
         difference = first_difference(mine.beside(theirs), theirs)
         if difference:
             raise LinkError(
