@@ -119,7 +119,7 @@ def _write(
 
     if (run / NOTE).exists():
         if snapshot is not None or fp32:
-            raise SettingsError(f"{run} is a fetched model, which has no --snapshot or --fp32")
+            raise SettingsError(f"{run} only has the fetched weights: export them as they are")
         with fetched_parameters(run) as parameters:
             return parameters, write_model(out, parameters, base, partial)
     if snapshot is not None or not _needs_search(RunFolder(run)):
