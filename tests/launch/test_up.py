@@ -403,7 +403,7 @@ def test_crash_right_after_the_first_steps_is_healed(capsys: pytest.CaptureFixtu
 def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     pytest.importorskip("transformers")
     trainer = Path(__file__).with_name("stops_early.py").read_text()
-    pushes = "print('may push:', trainer.push_to_hub.__module__.startswith('transformers'))"
+    pushes = "print('may push:', 'transformers' in trainer.push_to_hub.__code__.co_filename)"
     Path("train.py").write_text(trainer + pushes)
     words = (
         "python",
