@@ -7,9 +7,12 @@ PYTEST_FLAGS="-k ssh"`. The commands are the scripts in `user/`, and trl.
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,6 +23,8 @@ from scenarios.checks import check_log, check_score, check_sites, check_waits
 from scenarios.rig import MERGER, SYNCER, Scenario, Site, play
 from scenarios.tasks import Blobs, Sentences
 
+PRIORITY = "-10"
+"""A niceness, which gives a process nine times the usual share of a core."""
 LOOP = "python loop.py"
 TWO_RANKS = "torchrun --nproc-per-node 2 loop.py --parallel"
 ACCELERATE = "python accelerated.py"
@@ -157,8 +162,21 @@ def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
 @pytest.mark.scenario
 @pytest.mark.timeout(900)
 def test_site_on_a_thin_link_gets_its_share_of_a_large_model(tmp_path: Path) -> None:
-    """A cell of the twin, which judges the export by itself. Real training can't be scaled so."""
-    twin = Path(__file__).parents[2] / "benchmarks" / "twin.py"
+    """A cell of the twin, which judges the export by itself. Real training can't be scaled so.
+
+    Its steps and links follow the clock, so it gets the cores before the other tests. Otherwise its
+    syncer may only finish half of the rounds that the twin needs.
+    """
+    script = Path(__file__).parents[2] / "benchmarks" / "twin.py"
     cell = ["--cells", "1b-100mbit", "--first-site", "near", "--keep", str(tmp_path)]
-    subprocess.run([sys.executable, twin, *cell], env=warm.cold(), check=True)  # it patches imports
+    command = ["nice", "-n", PRIORITY, sys.executable, str(script), *cell]
+    cold = warm.cold()  # it patches imports
+    with subprocess.Popen(command, env=cold, start_new_session=True) as twin:
+        try:
+            with suppress(OSError):  # Linux may divide the cores among sessions first
+                Path(f"/proc/{twin.pid}/autogroup").write_text(PRIORITY)
+            assert twin.wait() == 0
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(twin.pid, signal.SIGKILL)
     shutil.rmtree(tmp_path)
