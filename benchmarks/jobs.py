@@ -18,7 +18,7 @@ from itertools import count, islice
 
 from _common import write_results
 
-from atoll.runs.prediction import Setup, Site, SyncerPlace, job_of
+from atoll.runs.prediction import PredictedSite, Setup, SyncerPlace, job_of
 from atoll.simulator.jobs import PlayedJob
 
 LOADS_S = (180, 600, 300, 480, 240, 540, 360, 420)
@@ -26,18 +26,22 @@ ALONE_LOAD_S = 390
 LEAST_OF_IDEAL, MOST_ROWS = 0.95, 1.03
 
 
-def job(params: float, steps: int, site: Site, pretrained: bool = True) -> Setup:
+def job(params: float, steps: int, site: PredictedSite, pretrained: bool = True) -> Setup:
     return Setup(int(params), (site,), SyncerPlace(cores=8), steps=steps, pretrained=pretrained)
 
 
 THIN = {"up_mbit_s": 100, "down_mbit_s": 100}
 JOBS = {
-    "LoRA 8B": job(42e6, 600, Site("", 15, gpus=1, pauses=((100, 180), (200, 60)))),
-    "full 8B": job(8e9, 300, Site("", 30, pauses=((50, 180), (100, 120)))),
-    "QLoRA 70B": job(207e6, 400, Site("", 90, gpus=2, pauses=((50, 300), (100, 60)))),
-    "GRPO 7B": job(7e9, 200, Site("", 180, pauses=((25, 300), (50, 120)))),
-    "diffusion LoRA": job(20e6, 2000, Site("", 1, gpus=1, pauses=((500, 120), (500, 60)), **THIN)),
-    "pre-training 1B": job(1e9, 20000, Site("", 3, pauses=((500, 120), (1000, 60))), False),
+    "LoRA 8B": job(42e6, 600, PredictedSite("", 15, gpus=1, pauses=((100, 180), (200, 60)))),
+    "full 8B": job(8e9, 300, PredictedSite("", 30, pauses=((50, 180), (100, 120)))),
+    "QLoRA 70B": job(207e6, 400, PredictedSite("", 90, gpus=2, pauses=((50, 300), (100, 60)))),
+    "GRPO 7B": job(7e9, 200, PredictedSite("", 180, pauses=((25, 300), (50, 120)))),
+    "diffusion LoRA": job(
+        20e6, 2000, PredictedSite("", 1, gpus=1, pauses=((500, 120), (500, 60)), **THIN)
+    ),
+    "pre-training 1B": job(
+        1e9, 20000, PredictedSite("", 3, pauses=((500, 120), (1000, 60))), False
+    ),
 }
 
 
@@ -56,7 +60,7 @@ class Result:
     meets_aims: bool
 
 
-def step_ends_s(site: Site) -> Iterator[float]:
+def step_ends_s(site: PredictedSite) -> Iterator[float]:
     now_s = site.load_s
     for step in count(1):
         now_s += site.step_s
@@ -64,7 +68,7 @@ def step_ends_s(site: Site) -> Iterator[float]:
         now_s += sum(for_s for steps, for_s in site.pauses if step % steps == 0)
 
 
-def ideal_s(sites: tuple[Site, ...], num_steps: int) -> float:
+def ideal_s(sites: tuple[PredictedSite, ...], num_steps: int) -> float:
     return next(islice(heapq.merge(*map(step_ends_s, sites)), num_steps - 1, None))
 
 

@@ -28,8 +28,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from atoll.core.effects import Effect, Merge
 from atoll.core.events import StopAsked
+from atoll.core.job import Data, Job
 from atoll.core.learner.state import TRAINING
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import progress
@@ -279,11 +280,12 @@ class OwnData(Payload):
                 fragment = world.syncer.core.state.fragments[effect.fragment]
                 self.paced_steps[effect.fragment] = fragment.paced_steps
 
-    def plan(self, learner: str) -> SitePlan | None:
+    def plan(self, learner: str) -> Plan | None:
         if learner not in self.trusted:
-            return SitePlan(rows=10**9, data="everything")
+            return Plan.of(Job(Data(num_rows=10**9, digest="everything")))
         data = self.data[learner]
-        return SitePlan(rows=self.sizes[data], data=data) if self.has_plans else None
+        job = Job(Data(num_rows=self.sizes.get(data, 0), digest=data))
+        return Plan.of(job) if self.has_plans else None
 
     def figures(self, learner: str) -> dict[str, float]:
         is_high = self.sign == "loss" and learner == self.trusted[-1]

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+import atoll
 import draw_map
 from structure import rules
 from structure.rules import Complaint
@@ -79,6 +80,41 @@ def test_packages_only_import_those_below_them() -> None:
         return rules.import_direction(tree, package, RANKS, PACKAGES) if package else ()
 
     assert_none(listed(sources(), rule))
+
+
+def test_adapters_only_use_public_names() -> None:
+    """So anybody can write one. ruff sees to it that they use no private attributes."""
+    public = list(atoll._PUBLIC)
+    paths = [*sources("integrations"), *ROOT.glob("examples/adapter/*.py")]
+    assert_none(listed(paths, lambda tree, _: rules.private_names(tree, public)))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import atoll.jobs",
+        "from atoll.learner import join",
+        "from atoll import jobs",
+        "atoll.jobs.site",
+    ],
+)
+def test_private_name_in_an_adapter_is_found(code: str) -> None:
+    assert list(rules.private_names(ast.parse(code), ["join"]))
+
+
+def test_public_names_are_documented() -> None:
+    page = (ROOT / "docs/python.md").read_text(encoding="utf-8")
+    assert [name for name in atoll._PUBLIC if f"`atoll.{name}`" not in page] == []
+
+
+def test_only_the_hooks_import_the_guesses() -> None:
+    def imports_guesses(path: Path) -> bool:
+        return any(
+            name.startswith("atoll.guess") for _, name in rules.imported_modules(parse(path))
+        )
+
+    users = {rules.package_of(path, SOURCE) for path in sources() if imports_guesses(path)}
+    assert {package for package in users if package} == {"auto", "guess"}
 
 
 def test_modules_import_each_other_in_no_circle() -> None:

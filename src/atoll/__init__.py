@@ -10,26 +10,54 @@ import importlib
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:  # type checkers and editors find the same names here
-    from atoll.learner.attach import attach as attach
+    from atoll.core.job import Assignment as Assignment
+    from atoll.core.job import Data as Data
+    from atoll.core.job import Job as Job
+    from atoll.core.job import RunRules as RunRules
+    from atoll.core.job import assign as assign
+    from atoll.guess.training import guess_training as guess_training
+    from atoll.jobs.attach import attach as attach
+    from atoll.jobs.library import Library as Library
+    from atoll.jobs.loaders import data_of as data_of
+    from atoll.jobs.own_files import own_folder as own_folder
+    from atoll.jobs.site import Site as Site
+    from atoll.learner import JoinError as JoinError
+    from atoll.learner import Learner as Learner
     from atoll.learner.join import join as join
     from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
     from atoll.learner.learning_rate import lr_lambda as lr_lambda
     from atoll.learner.site_options import SiteOptions as SiteOptions
     from atoll.links import LinkError as LinkError
+    from atoll.patching import wrap as wrap
+    from atoll.protocol.invite import Invite as Invite
     from atoll.runs.begin import begin as begin
     from atoll.runs.follow import follow as follow
 
 __version__: Final = "0.5.0"
 
 _PUBLIC: Final[dict[str, str]] = {
-    "SiteOptions": "atoll.learner",
+    "Assignment": "atoll.core.job",
+    "Data": "atoll.core.job",
+    "Invite": "atoll.protocol.invite",
+    "Job": "atoll.core.job",
+    "JoinError": "atoll.learner",
+    "Learner": "atoll.learner",
+    "Library": "atoll.jobs.library",
     "LinkError": "atoll.links",
-    "attach": "atoll.learner",
+    "RunRules": "atoll.core.job",
+    "Site": "atoll.jobs.site",
+    "SiteOptions": "atoll.learner",
+    "assign": "atoll.core.job",
+    "attach": "atoll.jobs.attach",
     "begin": "atoll.runs.begin",
+    "data_of": "atoll.jobs.loaders",
     "follow": "atoll.runs.follow",
+    "guess_training": "atoll.guess.training",
     "join": "atoll.learner",
     "lr_by_progress": "atoll.learner",
     "lr_lambda": "atoll.learner",
+    "own_folder": "atoll.jobs.own_files",
+    "wrap": "atoll.patching",
 }
 """Maps each public name to the module that provides it."""
 _RENAMED: Final = {"IslandOptions": "SiteOptions"}

@@ -21,7 +21,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 from torch import Tensor
 
-from atoll.core.plans import SitePlan
+from atoll.core.job import Data, Job
+from atoll.core.plans import Plan
 from atoll.core.syncer import shares
 from common import parser_of, write_results
 from own_data.tasks import Classifier, Mlp
@@ -47,9 +48,9 @@ class Split(Cell):
 class PlannedSites(Sites):
     """Sites that tell the run how much data they have."""
 
-    def plan(self, learner: str) -> SitePlan:
+    def plan(self, learner: str) -> Plan:
         num_rows = len(self.cell.rows(self.task, self.names.index(learner)))
-        return SitePlan(self.task.budget_steps, rows=num_rows, data=learner)
+        return Plan.of(Job(Data(num_rows=num_rows, digest=learner), steps=self.task.budget_steps))
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,7 +135,7 @@ def task_of(case: Case) -> tuple[Task, str]:
 def root_scaling(sites: Sites, state: SyncerState, run: RunSettings, member: Member) -> Scaling:
     """The factor that would suit a batch of M / b times the config's."""
     M = scaling._effective_sites(state, sites.settings.protocol, run)  # noqa: SLF001
-    b = member.plan.division if member.plan else 1
+    b = member.plan.assignment.division if member.plan else 1
     return Scaling(round(math.sqrt(M / b), 1))
 
 

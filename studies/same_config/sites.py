@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 from atoll.core import events as ev
-from atoll.core.plans import SitePlan, division_of
+from atoll.core.job import Data, Job, division_of
+from atoll.core.plans import Plan
 from atoll.core.scaling import RATE
 from atoll.learner.scaled_steps import rate_of, with_optimizers
 from atoll.simulator.network import Link
@@ -53,10 +54,10 @@ class Trainers(SameData):
         self.division = division_of(accumulation, num_sites)
         super().__init__(task, num_sites, seed, link, **tables)
 
-    def plan(self, learner: str) -> SitePlan:
+    def plan(self, learner: str) -> Plan:
         steps, rows = self.task.budget_steps, self.task.batch_size
         b = self.division
-        plan = SitePlan(steps * b, data="same", step_size=rows // b, division=b)
+        plan = Plan.of(Job(Data(rows // b, digest="same"), b, steps), num_sites=b)
         return with_optimizers(plan, self.sites[learner].loop.optimizers, math.inf)
 
     def start(self, learner: str) -> None:
@@ -79,10 +80,10 @@ class Loops(SameData):
         order = torch.cat([torch.randperm(len(task.parts)) for _ in range(num_passes)])
         self.batches = torch.split(order, task.batch_size)
 
-    def plan(self, learner: str) -> SitePlan:
-        rows = self.task.batch_size
-        plan = SitePlan(self.task.budget_steps, data="same", step_size=rows, ends_itself=True)
-        return replace(plan, batch_rows=rows, least_rows=self.least_rows)
+    def plan(self, learner: str) -> Plan:
+        data = Data(self.task.batch_size, order="shuffled", digest="same")
+        steps = self.task.budget_steps
+        return Plan.of(Job(data, steps=steps, ends_itself=True, least_rows=self.least_rows))
 
     def step(self, learner: str) -> int:
         node, site = self.world.learners[learner], self.sites[learner]

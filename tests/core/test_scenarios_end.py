@@ -9,11 +9,13 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.job import Data, Job
 from atoll.core.messages import News
-from atoll.core.plans import ALL_TRAINED, SitePlan
+from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.syncer import ending
 from atoll.core.syncer.causes import causes_of
+from atoll.core.syncer.length import ALL_TRAINED
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.simulator.jobs import PlayedJob, TrainingJob
 from atoll.simulator.network import Island, Link
@@ -74,19 +76,19 @@ def test_unlike_batches_read_the_rows_of_the_largest_config(batches: tuple[int, 
 def test_epoch_is_as_long_as_the_data_with_any_batch() -> None:
     syncer = HandSyncer(run={"budget_tokens": 0}, M=2)
     for name, batch in (("small", 2), ("large", 8)):
-        plan = SitePlan(2400 // batch, epochs=1, rows=2400, data="reefs", step_size=batch)
+        plan = Plan.of(Job(Data(batch, 2400 // batch, 2400, digest="reefs"), epochs=1))
         syncer.hello(name, name, plan=plan)
-        assert syncer.core.state.length(syncer.run) == 2400
+        assert syncer.core.state.length.total(syncer.run) == 2400
     assert syncer.core.status()["budget_steps"] == 300
 
 
 def test_run_that_has_counted_steps_goes_on_doing_so() -> None:
     """Atoll 0.4 didn't know a step's rows, and its log has amounts in steps."""
     syncer = HandSyncer(run={"budget_tokens": 0}, M=2)
-    syncer.hello("a", "old", plan=SitePlan(300))
+    syncer.hello("a", "old", plan=Plan.of(Job(steps=300)))
     syncer.crash()
-    syncer.hello("a", "new", plan=SitePlan(300, step_size=8))
-    assert syncer.core.state.length(syncer.run) == 300
+    syncer.hello("a", "new", plan=Plan.of(Job(Data(8), steps=300)))
+    assert syncer.core.state.length.total(syncer.run) == 300
 
 
 def test_rate_follows_what_all_sites_have_trained() -> None:

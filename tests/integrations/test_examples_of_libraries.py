@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import atoll
-from atoll.integrations.trainers import shuffle_per_learner
+from atoll.jobs.loaders import shuffle_per_learner
 from atoll.learner import JoinError
 from atoll.learner.model_files import files_of
 from atoll.protocol.addresses import Address

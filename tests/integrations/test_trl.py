@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.integrations.trainers import shuffle_per_learner
+from atoll.jobs.loaders import shuffle_per_learner
 from atoll.runs.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until

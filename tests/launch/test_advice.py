@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from atoll.core.plans import NO_LENGTH
+from atoll.auto.last_lines import CUT_OFF, NOT_MERGED
 from atoll.core.syncer.causes import MISSING, sentence
-from atoll.integrations.auto.last_lines import CUT_OFF, NOT_MERGED
+from atoll.core.syncer.length import NO_LENGTH, OTHER_DATA
 from atoll.launch.advice import under_up
 from atoll.learner.run_terms import CHECK_SYNCER
 from atoll.node.site_job import OVER_ALREADY
@@ -20,6 +20,7 @@ from atoll.syncer.revocations import ANOTHER
     [
         sentence(MISSING, ["box-2"]),
         NO_LENGTH.sentence,
+        OTHER_DATA,
         CHECK_SYNCER,
         OVER_ALREADY,
         CUT_OFF,

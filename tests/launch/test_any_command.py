@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 import warm
-from atoll.integrations.auto import boot
+from atoll.auto import boot
 from atoll.runs.run_folder import free_port
 from cli.served import command
 from examples.test_examples import wait_until
@@ -37,7 +37,7 @@ loader = torch.utils.data.DataLoader(rows, 16, shuffle=True)
 # before
 for epoch in range(int(os.environ.get("EPOCHS", 10**6))):
     for number, batch in enumerate(loader):
-        if not epoch and not number:
+        if not epoch and number == 1:  # the first batch is left out
             print("first row", batch[0, 0].item())
         optimizer.zero_grad()
         (trained(batch) - 2 * batch).square().mean().backward()
@@ -157,12 +157,13 @@ def test_script_that_calls_atoll_is_left_alone_and_so_is_a_sitecustomize(run: Ru
     (own / "sitecustomize.py").write_text("MINE = 'my own sitecustomize'")
     joins = "import atoll, sitecustomize; print(sitecustomize.MINE); atoll.attach(model, optimizer)"
     script = run.begin("--steps", 60, "--learners", 1).script(LOOP.replace("# before", joins))
-    paths = f"{own}{os.pathsep}{Path(boot.__file__).parents[3]}"
+    paths = f"{own}{os.pathsep}{Path(boot.__file__).parents[2]}"
     said = run.site("ann", *script, PYTHONPATH=paths).exits_with(0)
     assert "my own sitecustomize" in said and "ann joined run" in said and "found" not in said
 
 
 HIDES_ATOLL = "import sys; sys.modules['atoll'] = None\n"
+ATTACH = "import atoll; atoll.attach(model, optimizer)"
 SECOND_MODEL = "torch.optim.SGD(average.parameters()).step()"
 
 
@@ -172,7 +173,7 @@ SECOND_MODEL = "torch.optim.SGD(average.parameters()).step()"
         ((), "print('nothing to do')", "without joining the run: it hasn't started a Trainer"),
         ((), "1 / 0", "exited with code 1, and has failed 3 times in a row"),
         ((), HIDES_ATOLL + LOOP, "can't import Atoll: install it there"),
-        ((), LOOP, "Give the run a length: --steps"),
+        ((), LOOP.replace("# before", ATTACH), "give the run a length: --steps"),
         (FOREVER, LOOP, "the run isn't over. Let its loop run for longer"),
         (FOREVER, LOOP + SECOND_MODEL, "A run trains one model once"),
     ],

@@ -12,8 +12,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from atoll.integrations.auto.any_loop import AnyLoop, _owner_of
-from atoll.integrations.auto.slices import _shuffle
+from atoll.auto.any_loop import AnyLoop
+from atoll.guess.model import _owner_of, models_of
+from atoll.jobs.slices import _shuffle
 from atoll.protocol import site
 
 
@@ -64,6 +65,15 @@ def test_model_whose_only_child_has_all_parameters_is_no_wrapper() -> None:
     assert found_in(model, model, "") is model
 
 
+def test_user_can_name_another_model() -> None:
+    inner = nn.Sequential(nn.Linear(4, 4))
+    outer, optimizer = Holder(inner=inner), torch.optim.SGD(inner.parameters())
+    assert models_of([optimizer], "") == [outer]
+    assert models_of([optimizer], "Sequential") == [inner]
+    with pytest.raises(LookupError, match="are: Holder, Linear, Sequential"):
+        models_of([optimizer], "Net")
+
+
 def test_step_before_joining_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its gradients belong to weights that joining may replace."""
     monkeypatch.setattr(AnyLoop, "_join", lambda _: None)
@@ -86,7 +96,7 @@ def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
         monkeypatch.setenv(site.EVENTS, f"/{machine}/events-{start}")
         rows: Any = range(50)
         sampler = DistributedSampler[int](rows, num_replicas=1, rank=0)
-        _shuffle(DataLoader(rows, sampler=sampler))
+        _shuffle(DataLoader(rows, sampler=sampler))  # with one row in a batch, it isn't sliced
         return list(sampler)
 
     assert order_on("first", 1) == order_on("second", 1), "also before they have met"

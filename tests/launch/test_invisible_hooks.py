@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import warm
-from atoll.integrations.auto import boot
+from atoll.auto import boot
 from atoll.patching import wrap
 from atoll.protocol import site
 
@@ -44,7 +44,7 @@ assert transformers.PreTrainedModel.push_to_hub.__doc__.encode()
 
 @pytest.mark.slow
 def test_replaced_functions_look_as_before_at_a_second_site(tmp_path: Path) -> None:
-    paths = f"{Path(boot.__file__).parent}{os.pathsep}{Path(boot.__file__).parents[4]}"
+    paths = f"{Path(boot.__file__).parent}{os.pathsep}{Path(boot.__file__).parents[3]}"
     second_site = {"PYTHONPATH": paths, site.KEEPS_OFF_HUB: "1", site.NAME: "bob"}
     variables = warm.cold() | second_site | {site.EVENTS: str(tmp_path / "events")}
     command = [sys.executable, "-c", LIST_REPLACED]

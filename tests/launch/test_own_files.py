@@ -7,7 +7,8 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from atoll.integrations.auto import hooks, own_files
+from atoll.auto import hooks
+from atoll.jobs import own_files
 from atoll.protocol import site
 
 

@@ -13,9 +13,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from atoll.core.plans import BatchSlice
-from atoll.integrations.auto import slices
-from atoll.integrations.shared_stream import divide_stream
+from atoll.core.job import BatchSlice
+from atoll.guess.loop import training_draws
+from atoll.jobs import slices
+from atoll.jobs.shared_stream import divide_stream
 from atoll.protocol import site
 
 ROWS: Any = range(66)
@@ -23,8 +24,9 @@ ROWS: Any = range(66)
 
 @pytest.fixture(autouse=True)
 def _under_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(site.WHOLE_LOOP, site.SLICED)
-    monkeypatch.setenv(site.RUN_ID, "run")
+    monkeypatch.setenv(site.NAME, "ann")
+    monkeypatch.setenv(site.EVENTS, "events")
+    monkeypatch.setattr(slices, "_may_slice", True)
     monkeypatch.setattr(slices, "_slicers", [])
 
 
@@ -35,10 +37,10 @@ def read(loader: DataLoader[Any]) -> Iterator[Any]:
 
 def joined(model: nn.Module, part: BatchSlice) -> slices.Slicer:
     """As after the first step, and the one that is timed."""
-    draws = slices.training_draws()
+    draws = training_draws()
     assert draws is not None
     learner: Any = SimpleNamespace(is_closed=False, batch_slice=part)
-    slicer = slices.Slicer(learner, model, draws)
+    slicer = slices.Slicer(learner, model, draws.loader, 2)
     slicer.stepped()
     slicer.stepped()
     return slicer
@@ -78,10 +80,36 @@ def test_evaluations_are_never_sliced() -> None:
 
 def test_loop_with_two_loaders_or_none_has_no_training_loader() -> None:
     next(read(DataLoader(ROWS, 8)))  # a fixed batch for pictures, say
-    assert slices.training_draws() is None
+    assert training_draws() is None
     both = zip(read(DataLoader(ROWS, 8)), read(DataLoader(ROWS, 8)), strict=True)
     next(both)
-    assert slices.training_draws() is None
+    assert training_draws() is None
+    other = read(DataLoader(range(30), 8))
+    next(other)
+    named = training_draws(num_rows=30)
+    assert named is not None and len(named.loader.dataset) == 30
+    with pytest.raises(LookupError, match="have 66 and 30 rows"):
+        training_draws(num_rows=31)
+
+
+@pytest.mark.parametrize("seed", [None, 7], ids=["the global seed", "a generator"])
+def test_sites_that_get_no_slices_part_ways_within_their_first_epoch(
+    monkeypatch: pytest.MonkeyPatch, seed: int | None
+) -> None:
+    orders = []
+    for name in ("ann", "bob"):
+        monkeypatch.setenv(site.NAME, name)
+        monkeypatch.setattr(slices, "_may_slice", True)
+        monkeypatch.setattr(slices, "_num_shuffled", Counter())
+        generator = seed and torch.Generator().manual_seed(seed)
+        loader = DataLoader(ROWS, 8, shuffle=True, generator=generator)
+        epoch = read(loader)
+        first = next(epoch)
+        slices.shuffle_apart()
+        orders.append([batch.tolist() for batch in (first, *epoch, *read(loader))])
+    ann, bob = orders
+    assert len(ann) == len(bob) == 18
+    assert ann[0] == bob[0] and ann[1] != bob[1] and ann[9] != bob[9]
 
 
 class Numbers(IterableDataset[int]):

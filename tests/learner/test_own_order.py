@@ -15,7 +15,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from atoll.integrations.trainers import shuffle_per_learner
+from atoll.jobs.loaders import shuffle_per_learner
 
 ITEMS = range(60)
 

@@ -14,7 +14,8 @@ from torch import nn
 from torch.optim import SGD, Adafactor, Adam, AdamW, Muon, Optimizer
 from torch.optim.lr_scheduler import ExponentialLR
 
-from atoll.core.plans import SitePlan
+from atoll.core.job import Job
+from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL, REWARDS, UNCHECKED, Scaling
 from atoll.learner.scaled_steps import REWARM_STEPS, ScaledSteps, kind_of_training, rate_ceiling
 from atoll.tensors.layout import Layout
@@ -157,7 +158,7 @@ def test_only_checked_training_counts_as_a_fine_tune(monkeypatch: pytest.MonkeyP
     adam = AdamW(weights)
     lookalikes = [type(name, (AdamW,), {})(weights) for name in ("DAdaptAdam", "Lion", "Prodigy")]
     for checked in (adam, SGD(weights), type("PagedAdamW8bit", (AdamW,), {})(weights)):
-        assert kind_of_training("adapter", [checked], SitePlan()) == FINE_TUNE
+        assert kind_of_training("adapter", [checked], Plan()) == FINE_TUNE
     assert kind_of_training("trained", [Muon(weights), adam], None) == FINE_TUNE
     for other in (Adafactor(weights), Muon(weights), *lookalikes):
         assert kind_of_training("trained", [other], None) == UNCHECKED
@@ -165,9 +166,10 @@ def test_only_checked_training_counts_as_a_fine_tune(monkeypatch: pytest.MonkeyP
     assert kind_of_training("trained", [], None) == UNCHECKED
     assert kind_of_training("trained", [adam, adam], None) == UNCHECKED
     assert kind_of_training("new", [adam], None) == NEW_MODEL
-    assert kind_of_training("trained", [adam], SitePlan(is_rl=True)) == REWARDS
+    assert kind_of_training("trained", [adam], Plan.of(Job(training="reinforcement"))) == REWARDS
     monkeypatch.setitem(sys.modules, "gymnasium", ModuleType("gymnasium"))
-    assert kind_of_training("unknown", [adam], None) == REWARDS
+    assert kind_of_training("unknown", [adam], None) == FINE_TUNE, "an import is no evidence"
+    assert kind_of_training("trained", [], Plan.of(Job(optimizer="adam"))) == FINE_TUNE
 
 
 @pytest.mark.parametrize(

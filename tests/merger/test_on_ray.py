@@ -13,7 +13,7 @@ import pytest
 
 import warm
 from atoll.merger.on_ray import _Actor
-from atoll.merger.orders import Assignment
+from atoll.merger.orders import MergerSetup
 from atoll.runs.run_folder import free_port
 from atoll.store.folder import FolderBlobs
 from atoll.syncer import SyncerError
@@ -43,10 +43,10 @@ def test_missing_ray_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_actor_that_cannot_see_the_run_says_so(tmp_path: Path) -> None:
     FolderBlobs(tmp_path).create("log/000000000005", b"an entry")
-    assignment = Assignment(layout_of().to_dict(), "bf16", 0, 1, str(tmp_path), "", 0, 1)
+    setup = MergerSetup(layout_of().to_dict(), "bf16", 0, 1, str(tmp_path), "", 0, 1)
     for last_entry in (4, 5):  # a snapshot may have deleted the entry meanwhile
-        assert _Actor(assignment, f"log/{last_entry:012d}", {}).call("ping") == ""
-    old_copy = _Actor(assignment, "log/000000000006", {})
+        assert _Actor(setup, f"log/{last_entry:012d}", {}).call("ping") == ""
+    old_copy = _Actor(setup, "log/000000000006", {})
     assert "mount that folder at the same path" in old_copy.call("ping").sentence
 
 

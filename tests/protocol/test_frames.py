@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from atoll.core import messages as msg
 from atoll.core.ids import Cut, CutId
+from atoll.core.job import BatchSlice
 from atoll.core.messages import News, Standing
-from atoll.core.plans import BatchSlice
 from atoll.core.scaling import Scaling
 from atoll.protocol import WireError
 from atoll.protocol.constants import LEARNER_FRAME_BYTES, PROTOCOL, check_protocol

@@ -14,9 +14,9 @@ from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.runs import costs
 from atoll.runs.prediction import (
     Bucket,
+    PredictedSite,
     Prediction,
     Setup,
-    Site,
     SyncerPlace,
     job_of,
     predict,
@@ -32,7 +32,7 @@ RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
 
 def regions(rate_mbit_s: float, num: int = 4, **changes: object) -> Setup:
     """The published case: 12 billion parameters, in regions with 2 to 5 Gbit/s."""
-    site = Site("region", 3.0, 4_000_000, rate_mbit_s, rate_mbit_s)
+    site = PredictedSite("region", 3.0, 4_000_000, rate_mbit_s, rate_mbit_s)
     sites = tuple(replace(site, name=f"region-{each}") for each in range(num))
     return replace(Setup(12_000_000_000, sites), **changes)  # type: ignore[arg-type]
 
@@ -65,7 +65,7 @@ def test_extrapolated_time_is_that_of_the_whole_job() -> None:
 
 @pytest.mark.slow
 def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
-    near, far = Site("near", 2.0), Site("far", 2.0, up_mbit_s=20.0)
+    near, far = PredictedSite("near", 2.0), PredictedSite("far", 2.0, up_mbit_s=20.0)
     predicted = predict(Setup(10**9, (near, far)))
     assert (predicted.uplink_of(near), predicted.uplink_of(far)) == ("int4", "int2")
     assert predicted.downlink == "int4"
@@ -73,7 +73,7 @@ def test_new_model_on_a_thin_uplink_is_planned_with_fewer_bits_there() -> None:
 
 
 def test_short_first_rounds_cost_traffic() -> None:
-    site = Site("a", 1.0, step_tokens=1, egress_per_gb=1.0)
+    site = PredictedSite("a", 1.0, step_tokens=1, egress_per_gb=1.0)
     setup = Setup(10**9, (site,), tokens=2400, pretrained=True)
     steady = Prediction(setup, 8, 24, 24, "bf16", "bf16", played_s=2400.0)
     assert steady.cost["egress"] == pytest.approx(100 * 2)
@@ -153,7 +153,7 @@ def test_state_beyond_a_third_of_the_memory_goes_to_disk() -> None:
 def test_planned_disk_includes_all_snapshots(
     step_s: float, snapshot_rounds: float, copy_rounds: float
 ) -> None:
-    predicted = Prediction(Setup(1000, (Site("a", step_s),)), 8, 16, 16, "int4", "int4")
+    predicted = Prediction(Setup(1000, (PredictedSite("a", step_s),)), 8, 16, 16, "int4", "int4")
     increment = encoded_bytes("int4", 1000)
     written = (increment + 4000 / copy_rounds) / (16 * step_s)
     assert predicted.disk_bytes_s == pytest.approx(2 * written)
@@ -163,7 +163,7 @@ def test_planned_disk_includes_all_snapshots(
 
 
 def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
-    site = Site("a", 1.0, price_per_hour=10.0, egress_per_gb=0.1)
+    site = PredictedSite("a", 1.0, price_per_hour=10.0, egress_per_gb=0.1)
     place = SyncerPlace(price_per_hour=2.0, egress_per_gb=0.2)
     setup = Setup(10**9, (site, replace(site, name="b")), place)
     hour = Prediction(setup, 24, 24, 24, "bf16", "bf16").hourly()
@@ -173,7 +173,7 @@ def test_cost_is_hours_times_prices_and_bytes_times_egress() -> None:
 
 
 def test_interruption_costs_the_return_the_join_and_half_a_round() -> None:
-    spot = Site("a", 15.0, interruptions_per_hour=1.0, return_s=900.0)
+    spot = PredictedSite("a", 15.0, interruptions_per_hour=1.0, return_s=900.0)
     setup = Setup(10**9, (spot, replace(spot, name="b")), pretrained=True)
     predicted = Prediction(setup, 24, 24, 24, "bf16", "bf16")
     gone_s = 900 + predicted.join_s(spot) + 12 * 15
@@ -209,14 +209,14 @@ def test_plan_agrees_with_the_benchmark_of_lifted_merges() -> None:
 def test_plan_agrees_with_the_benchmark_of_snapshots() -> None:
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())
     cost = measured["snapshots"]["share"] * measured["syncer"]["105m"]["cost"]
-    predicted = Prediction(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    predicted = Prediction(Setup(10**9, (PredictedSite("a", 0.2),)), 8, 24, 24, "int4", "int4")
     assert predicted.snapshot_rounds == 25
     assert predicted.cpu_s["snapshots"] == pytest.approx(cost, rel=0.25)
 
 
 def test_plan_agrees_with_the_benchmark_of_a_late_learner() -> None:
     measured = json.loads((RESULTS / "default_costs-plain-install.json").read_text())["late"]
-    predicted = Prediction(Setup(10**9, (Site("a", 0.2),)), 8, 24, 24, "int4", "int4")
+    predicted = Prediction(Setup(10**9, (PredictedSite("a", 0.2),)), 8, 24, 24, "int4", "int4")
     assert predicted.join_cpu_s(measured["rounds"]) == pytest.approx(measured["cost"], rel=0.25)
 
 
@@ -236,7 +236,12 @@ def test_plan_agrees_with_the_benchmark_of_a_real_site(case: str) -> None:
 def test_more_gpus_divide_a_sites_work() -> None:
     one, many = (
         Prediction(
-            Setup(8 * 10**9, (Site("a", 3.0, gpus=gpus, nodes=nodes),)), 8, 24, 24, "int4", "int4"
+            Setup(8 * 10**9, (PredictedSite("a", 3.0, gpus=gpus, nodes=nodes),)),
+            8,
+            24,
+            24,
+            "int4",
+            "int4",
         )
         for gpus, nodes in ((1, 1), ("H100:8", 2))
     )

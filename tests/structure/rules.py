@@ -9,12 +9,12 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 RANKS = """
-cli > demo > launch > node > integrations > runs > simulator > learner, syncer
+cli > demo > launch > node > auto > integrations > guess > jobs > runs > simulator > learner, syncer
 > links > merger > observe > store > tensors > protocol > core
 """
 """Packages only import from lines below their own, not from their own line."""
@@ -323,3 +323,18 @@ def deleting(tree: ast.AST) -> Iterator[Complaint]:
                 yield Complaint(node.lineno, f"use atoll.deleting, not {name}")
         elif isinstance(node, ast.Constant) and _SHELL_DELETES.search(str(node.value)):
             yield Complaint(node.lineno, "shell code that deletes belongs in atoll.deleting")
+
+
+def private_names(tree: ast.Module, public: Collection[str]) -> Iterator[Complaint]:
+    """Uses of Atoll other than `atoll.NAME`, with one of these public names."""
+    for node in ast.walk(tree):
+        names = []
+        if isinstance(node, ast.Import):
+            names = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
+            names = [f"{node.value.id}.{node.attr}"]
+        for name in names:
+            if name.startswith("atoll.") and name.removeprefix("atoll.") not in public:
+                yield Complaint(node.lineno, f"{name} isn't public: add it to atoll/__init__.py")

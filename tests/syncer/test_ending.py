@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.core.plans import SitePlan
+from atoll.core.job import Job
+from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING, TRAINING
 from atoll.observe.status import load_status
@@ -141,7 +142,7 @@ def test_saved_status_shows_that_a_longer_config_has_reopened_the_run(tmp_path: 
 
     def joined(process: str, steps: int) -> Client:
         client = Client(service.address.port, process=process)
-        client.standing = replace(client.standing, plan=SitePlan(steps))
+        client.standing = replace(client.standing, plan=Plan.of(Job(steps=steps)))
         client.bring_layout()
         client.hello()
         return client

@@ -66,6 +66,22 @@ def up(
             help="Optimizer steps of all sites together. Default: as in the trainer's config.",
         ),
     ] = 0,
+    data: Annotated[
+        str,
+        typer.Option(
+            metavar="KIND",
+            help="`own` if each site has its own data, so that their epochs add up. Also `alike` "
+            "or `unlike`, for own data of one kind or of several, and `same`.",
+        ),
+    ] = "",
+    corrections: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--job",
+            metavar="KEY=VALUE",
+            help="Correct a guess about the training, as in training=supervised.",
+        ),
+    ] = None,
     setup: Annotated[
         str, typer.Option(metavar="CODE", help="Bash code that installs or activates everything.")
     ] = "",
@@ -123,16 +139,19 @@ def up(
     if sites and words:
         launch["command"] = shlex.join(words)
         name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
-        text = _file_of(
-            name, steps, {key: value for key, value in launch.items() if value}, sites, gpus
-        )
+        tables = {
+            "run": {"run": name, "budget_steps": steps} | ({"data": data} if data else {}),
+            "job": _job_table(corrections or []),
+            "launch": {key: value for key, value in launch.items() if value},
+        }
+        text = _file_of(tables, sites, gpus)
         file = sites_in(tomllib.loads(text))
         folder = RunFolder(directory) if directory else folder_named(file.name)
     elif sites or len(words or ()) != 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
-    elif name or steps or gpus or any(launch.values()):
+    elif name or steps or data or corrections or gpus or any(launch.values()):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:
         assert words is not None
@@ -300,9 +319,19 @@ def _next(launched: Launch) -> str:
     return f"{repeat} to see it again. To fetch the model and clean up: {_down(launched)}"
 
 
-def _file_of(name: str, steps: int, launch: dict[str, Any], sites: list[str], gpus: str) -> str:
+def _job_table(corrections: list[str]) -> dict[str, int | str]:
+    table: dict[str, int | str] = {}
+    for correction in corrections:
+        key, _, value = (part.strip(' "') for part in correction.partition("="))
+        if not value:
+            raise SettingsError(f"--job {correction}: write KEY=VALUE, as in training=supervised")
+        table[key] = int(value) if value.isdecimal() else value
+    return table
+
+
+def _file_of(tables: dict[str, Any], sites: list[str], gpus: str) -> str:
     """The run file that says the same as these options."""
-    text = tomli_w.dumps({"run": {"run": name, "budget_steps": steps}, "launch": launch})
+    text = tomli_w.dumps({name: table for name, table in tables.items() if table})
     taken = [SYNCER]
     for place, _, args in (site.strip().partition(" ") for site in sites):
         kind_of(place)  # a mistake in it would otherwise show as one in the site's name

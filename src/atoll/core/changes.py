@@ -8,6 +8,7 @@ A site prints its own lines at its first step. The syncer words the same for all
     rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
     data   sites with the same data divide each epoch. The script's seed is replaced
     files  b: it writes to out-b, because a writes to out
+    job    training = "supervised". To correct that, ...
 """
 
 from __future__ import annotations
@@ -16,91 +17,110 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.plans import WHOLE, BatchSlice, SitePlan
-from atoll.core.scaling import Scaling, scaled_rate
+from atoll.core.job import WHOLE, BatchRule
+from atoll.core.messages import RunProgress
+from atoll.core.plans import Plan
+from atoll.core.scaling import scaled_rate
 from atoll.core.syncer.causes import enumerated
 
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
 NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
-NOBODY_TO_SLICE_WITH = 'no other site is known to have the same data ([run] data = "alike")'
+TO_CORRECT = "Correct this with `atoll up --job KEY=VALUE`, or under [job] in a run file"
+WHY_WHOLE: Mapping[BatchRule, str] = {
+    "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
+    "turned_off": "the run file says divide_batch = false",
+    "reinforcement": "it learns by reinforcement",
+    "offloaded": "its optimizer is offloaded, so more steps would cost much time",
+    "fixed": "its trainer can't be given another accumulation",
+    "no_divisor": "its accumulation of {job.accumulation} can't be divided among the sites",
+    "own_length": "the run has a length of its own, so the sites divide its steps",
+    "guest": "it is a guest",
+    "no_loader": "the loop doesn't read one DataLoader whose rows can be chosen",
+    "too_small": "a batch of {job.data.batch_size} can't give two slices of {job.least_rows} rows",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class SiteChanges:
-    """A site's plan, and what the run has told it. `run_steps` are steps of the config."""
+    """A site's plan, and what the run has told it."""
 
-    plan: SitePlan
-    part: BatchSlice
-    scaling: Scaling
-    run_steps: int
-    step_share: float
-    """The part of the run that one of its steps does."""
+    plan: Plan | None
+    run: RunProgress
     num_sites: int
 
     def by_subject(self) -> dict[str, str]:
         """A sentence for each subject that has one."""
-        if self.plan == SitePlan():  # a loop that has joined by itself, and only shares the steps
-            return {"rate": self._rate()} if self.scaling.rate_factor != 1 else {}
+        plan = self.plan
+        if plan is None:  # it only shares the steps
+            return {"rate": self._rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
+        facts = filter(None, [plan.remarks.guesses, f'training = "{plan.job.training}"'])
         sentences = {
-            "batch": self._batch(),
-            "steps": self._steps(),
-            "rate": self._rate(),
-            "data": self._data(),
-            "files": self.plan.files,
+            "batch": self._batch(plan),
+            "steps": self._steps(plan),
+            "rate": self._rate(plan),
+            "data": self._data(plan),
+            "files": plan.remarks.files,
+            "job": f"{', '.join(facts)}. {TO_CORRECT}",
         }
         return {subject: text for subject, text in sentences.items() if text}
 
-    def _batch(self) -> str:
-        plan = self.plan
-        if self.part != WHOLE:
-            rows = len(self.part.of(range(plan.batch_rows), plan.least_rows))
-            return f"a slice of {rows} of the {plan.batch_rows} rows in each batch ({TURN_OFF})"
-        if plan.ends_itself:
-            return f"whole, so no time is saved: {plan.why_whole or NOBODY_TO_SLICE_WITH}"
-        if plan.division == 1:
-            return f"as in the config: {plan.why_whole}" if plan.why_whole else ""
-        text = f"the accumulation is divided by {plan.division}"
-        if plan.rows:  # a stream's steps may be counted in tokens
-            whole = plan.step_size * plan.division
-            text += f", so a step has {plan.step_size:,} of the config's {whole:,} rows"
+    def _batch(self, plan: Plan) -> str:
+        job, assignment = plan.job, plan.assignment
+        if self.run.part != WHOLE:
+            size = job.data.batch_size
+            rows = len(self.run.part.of(range(size), job.least_rows))
+            return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF})"
+        why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
+        if assignment.ends_itself:
+            return f"whole, so no time is saved: {why_whole}"
+        if assignment.division == 1:
+            return f"as in the config: {why_whole}" if why_whole else ""
+        text = f"the accumulation is divided by {assignment.division}"
+        if job.data.num_rows:  # a stream's steps may be counted in tokens
+            whole = assignment.step_size * assignment.division
+            text += f", so a step has {assignment.step_size:,} of the config's {whole:,} rows"
         return f"{text} ({TURN_OFF})"
 
-    def _steps(self) -> str:
-        plan = self.plan
-        if plan.ends_itself:
+    def _steps(self, plan: Plan) -> str:
+        run = self.run
+        if plan.assignment.ends_itself:
             text = "the script's whole loop at each site, less its first update, at which it joins"
-            return text if plan.steps else f"{text}. {NOT_COUNTED}"
-        if not (self.run_steps and self.step_share):
+            return text if plan.assignment.steps else f"{text}. {NOT_COUNTED}"
+        if not (run.in_steps and run.step_share):
             return "until the run's tokens are trained"
+        steps = f"the run's {run.budget:,}"
+        if run.skipped:
+            steps = f"the last {run.budget - run.skipped:,} of {steps}"
         if self.num_sites == 1:
-            return f"all of the run's {self.run_steps:,}"
-        return (
-            f"about {round(1 / self.step_share / self.num_sites):,} for the run's "
-            f"{self.run_steps:,}, if each of the {self.num_sites} sites does an equal share"
-        )
+            return steps if run.skipped else f"all of {steps}"
+        own_steps = round((1 - run.skipped / run.budget) / run.step_share / self.num_sites)
+        each = f"if each of the {self.num_sites} sites does an equal share"
+        return f"about {own_steps:,} for {steps}, {each}"
 
-    def _rate(self) -> str:
-        own, (factor, power, _) = self.plan.learning_rate, self.scaling
+    def _rate(self, plan: Plan) -> str:
+        own, (factor, power, _) = plan.job.learning_rate, self.run.scaling
         if factor == power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"
-        peak = scaled_rate(own, factor, self.plan.ceiling or math.inf)
+        peak = scaled_rate(own, factor, plan.remarks.rate_ceiling or math.inf)
         if peak < own * factor:
             text += f", capped at {peak:.3g} (the config's peak is {own:.3g})"
         elif own:
             text += f", so up to {peak:.3g} in place of {own:.3g}"
-        if power > 1 and self.plan.ceiling:
+        if power > 1 and plan.job.optimizer == "adam":
             text += f", and Adam's beta1 to the power {power:g}"
         return f"{text}. The trainer's logs show the config's rate"
 
-    def _data(self) -> str:
-        plan = self.plan
-        if self.part != WHOLE:
+    def _data(self, plan: Plan) -> str:
+        reading = plan.assignment.reading
+        if self.run.adds_up:
+            order = 'sites have their own, so their epochs add up ([run] data = "same" counts one)'
+        elif self.run.part != WHOLE:
             order = "all sites shuffle alike, and take different rows"
-        elif plan.step_rows and plan.data:
+        elif reading == "leased" and self.run.lease_items:
             order = "sites with the same data divide each epoch"
-        elif plan.is_stream and self.num_sites > 1:
+        elif reading == "interleaved" and self.num_sites > 1:
             order = f"each site begins with its own 1/{self.num_sites} of the stream's rows"
         else:
             order = "each site reads its rows by itself"

@@ -36,6 +36,8 @@ def names_for_users(kind: Any) -> tuple[str, ...]:
 
 Receipt = Literal["overwrite", "keep"]
 Likeness = Literal["auto", "alike", "unlike"]
+DataSetting = Literal["auto", "same", "own", "alike", "unlike"]
+Training = Literal["supervised", "reinforcement"]
 StartSetting = Literal["auto", "new", "pretrained"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
 """A run file sets one of them, or neither."""
@@ -223,9 +225,10 @@ class RunSettings:
     """How many items a site gets at a time. Needed with `dataset_items`."""
     num_streams: int = 0
     """How many data streams your own loops share with `learner.streams`; 0: none."""
-    data: Likeness = "auto"
-    """Whether the sites' own data is `alike` or `unlike`. Unlike data counts by shares, whatever a
-    site's speed."""
+    data: DataSetting = "auto"
+    """`own` if each site has its own data, so that their epochs add up. `alike` and `unlike` also
+    say whether that data is of one kind: unlike data counts by shares, whatever a site's speed.
+    `same` if all sites have the same, even if it looks different to Atoll."""
     shares: dict[str, float] = field(default_factory=dict, hash=False)
     """The share of each site's data, as in `{ a = 3, b = 1 }`; 1 for other sites. Implies `unlike`.
     By default, shares follow the data's size if that is known, and are otherwise equal."""
@@ -284,7 +287,16 @@ class RunSettings:
         """`data`, unless other settings answer the question."""
         if self.shared_items:
             return "alike"
-        return "unlike" if self.shares else self.data
+        if self.shares or self.data == "unlike":
+            return "unlike"
+        return "alike" if self.data in ("same", "alike") else "auto"
+
+    @property
+    def data_rule(self) -> Literal["auto", "own", "same"]:
+        """Whether the user has said that the sites have their own data, or the same."""
+        if self.data == "same" or self.shared_items:
+            return "same"
+        return "auto" if self.data == "auto" and not self.shares else "own"
 
     @property
     def fragment_s(self) -> float:
@@ -303,6 +315,28 @@ class RunSettings:
         """The same, without rounding."""
         sizes = self.fragment_sizes or (1,) * len(amounts)
         return math.fsum(map(operator.mul, sizes, amounts)) / total(sizes)
+
+
+@dataclass(frozen=True, slots=True)
+class JobSettings:
+    """Corrections of what Atoll has guessed about the sites' training."""
+
+    training: Literal["auto", "supervised", "reinforcement"] = "auto"
+    """`supervised` or `reinforcement`. Reinforcement learning keeps its batch and its rate."""
+    model: str = ""
+    """For an unedited loop: the class of the module that is merged and exported."""
+    rows: int = 0
+    """For an unedited loop: the size of its training data, which tells its loader from others."""
+    accumulation: int = 0
+    """For an unedited loop: the batches in one optimizer step."""
+    steps: int = 0
+    """For an unedited loop: how many optimizer steps it takes. That only shows its progress."""
+    least_rows: int = 0
+    """For an unedited loop: the smallest slice of a batch on which its model may train."""
+
+    def __post_init__(self) -> None:
+        for name in ("rows", "accumulation", "steps", "least_rows"):
+            _whole(name, getattr(self, name), least=0)
 
 
 def refuse_unknown(kind: Any, table: Mapping[str, Any], where: str = "") -> None:
@@ -407,9 +441,9 @@ def _check_run(run: RunSettings) -> None:
                 "shares = { a = 3, b = 1 }"
             )
     says_unlike = bool(run.shares) or run.data == "unlike"
-    says_alike = run.data == "alike" or run.likeness == "alike"
+    says_alike = run.data in ("same", "alike") or run.likeness == "alike"
     if says_unlike and says_alike:
-        other = 'data = "alike"' if run.data == "alike" else "dataset_items or num_streams"
+        other = "dataset_items or num_streams" if run.shared_items else f'data = "{run.data}"'
         own = "shares" if run.shares else 'data = "unlike"'
         raise SettingsError(f"{own} is for sites with data of their own: remove it, or {other}")
     if run.dataset_items and run.num_streams:

@@ -1,4 +1,4 @@
-"""Lets other libraries' training loops take part in a run, using the code behind `atoll.attach`.
+"""The adapters for other libraries' trainers. They only use Atoll's public names, as yours would.
 
 Each module imports the library it is named after, so import only the one that you need.
 """

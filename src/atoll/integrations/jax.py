@@ -19,9 +19,7 @@ import jax.numpy as jnp
 import torch
 from torch import Tensor
 
-from atoll.learner import JoinError, Learner, SiteOptions
-from atoll.learner import join as join_tensors
-from atoll.protocol.invite import Invite
+import atoll
 
 Params = Any
 """A pytree of floating-point arrays."""
@@ -36,12 +34,17 @@ def by_path(params: Params) -> dict[str, jax.Array]:
 def join(
     params: Params,
     *,
-    invite: str | Path | Invite,
+    job: atoll.Job | None = None,
+    invite: str | Path | atoll.Invite = "",
     name: str = "",
     to_run: Callable[[Params], dict[str, jax.Array]] = by_path,
-    options: SiteOptions | None = None,
+    options: atoll.SiteOptions | None = None,
 ) -> tuple[JaxLearner, Params]:
     """Join a run. Returns the learner and the run's current parameters.
+
+    With a `job`, the sites divide its length and its batch: the loop has to use the accumulation in
+    `learner.assignment`. Read its rows with `learner.batches`, and get each step's rate from
+    `learner.scaled`. Without a job, the run needs a length of its own.
 
     `to_run` maps your parameters to the names and shapes that the run uses, for example those of a
     PyTorch model. It may transpose, reshape, split and concatenate arrays, but it must not change
@@ -52,27 +55,30 @@ def join(
     back = _from_run(to_run, params, arrays)
     pairs = zip(jax.tree.leaves(params), jax.tree.leaves(back), strict=True)
     if not all(jnp.array_equal(before, after) for before, after in pairs):
-        raise JoinError(
+        raise atoll.JoinError(
             "to_run modifies the values: it may only rearrange them, and must return each one "
             "exactly once"
         )
     copies = {key: _to_torch(array) for key, array in arrays.items()}
-    options = options or SiteOptions()
-    learner = join_tensors(None, invite=invite, name=name, params=copies, options=options)
+    site = atoll.Site(invite, name, options)
+    if job is not None:
+        site.assign(job)
+    learner = site.join(None, params=copies)
     jax_learner = JaxLearner(learner, copies, to_run)
     return jax_learner, jax_learner.with_copies(params, tuple(copies))
 
 
 class JaxLearner:
-    """What `join` returns. For everything else, use `learner`, the underlying `Learner`."""
+    """What `join` returns. `batches` and `scaled` are those of `learner`, which has the rest."""
 
     def __init__(
         self,
-        learner: Learner,
+        learner: atoll.Learner,
         copies: dict[str, Tensor],
         to_run: Callable[[Params], dict[str, jax.Array]],
     ):
         self.learner = learner
+        self.batches, self.scaled = learner.batches, learner.scaled
         self._copies = copies
         self._params: Params = None
         self._touched: tuple[str, ...] = ()
@@ -101,6 +107,11 @@ class JaxLearner:
         return self._params, is_on
 
     @property
+    def assignment(self) -> atoll.Assignment:
+        """What this site does with its job."""
+        return self.learner.assignment
+
+    @property
     def progress(self) -> float:
         """The run's progress from 0 to 1."""
         return self.learner.progress
@@ -111,7 +122,11 @@ class JaxLearner:
         return self.learner.data_seed
 
     def _refresh(self, names: Sequence[str]) -> None:
-        """Update the copies of these tensors, which are about to be read or written."""
+        """Update the copies of these tensors, which are about to be read or written.
+
+        Only once in a step: a tensor may be in two fragments, and have the first one's new values.
+        """
+        names = [name for name in names if name not in self._touched]
         self._touched = tuple(sorted({*self._touched, *names}))
         for name, array in self._select(self._params, tuple(names)).items():
             self._copies[name].copy_(_to_torch(array))

@@ -12,39 +12,30 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from atoll.core.plans import SitePlan
-from atoll.integrations.auto import own_files
-from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
-from atoll.integrations.trainers import (
-    IS_OFFLOADED,
-    BatchDivision,
-    check_invite,
-    clipping_of,
-    close_with_merged_model,
-    division_in,
-    figures_of_run,
-    fingerprint,
-    is_stream,
-    leave_if_told,
-    step_of_run,
-    with_default_checkpoint,
-)
-from atoll.learner import Learner, SiteOptions, join, lr_by_progress
-from atoll.learner.attach import num_tokens
-from atoll.learner.join import terms_before_joining
-from atoll.patching import wrap
-from atoll.protocol.invite import Invite
+import atoll
 
 # Lightning has two names, and refuses a callback made for the other one.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not in sys.modules:
-    from pytorch_lightning import Callback, LightningModule, Trainer
+    from pytorch_lightning import Callback, LightningModule, Trainer, strategies
 else:
-    from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch import Callback, LightningModule, Trainer, strategies
+
+LIBRARY = atoll.Library(Trainer.__module__.partition(".")[0], last_tried="2.6.6")
+NAMES = (
+    *("accumulate_grad_batches", "estimated_stepping_batches", "num_training_batches"),
+    *("max_steps", "max_epochs", "should_stop", "reload_dataloaders_every_n_epochs"),
+    *("train_dataloader", "lr_scheduler_configs", "optimizers"),
+    *(f"fit_loop.{name}" for name in ("_combined_loader", "_data_fetcher")),
+    *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
+    *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
+)
+"""What we need of a Trainer. `check_names` has the rest."""
 
 
 class AtollCallback(Callback):
@@ -53,46 +44,44 @@ class AtollCallback(Callback):
     The arguments are the same as for `atoll.join`. During `fit`, `callback.learner` is the learner.
     """
 
-    learner: Learner
-
     def __init__(
-        self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
+        self,
+        invite: str | Path | atoll.Invite = "",
+        name: str = "",
+        options: atoll.SiteOptions | None = None,
     ):
-        self._invite, self._name = check_invite(invite), name
-        self._options = options or SiteOptions()
-        self._pause = ExitStack()
+        self._site = atoll.Site(invite, name, options, LIBRARY)
         self._changes = ExitStack()
         """Undoes what was changed in the script's own objects."""
-        self._tokens = 0
-        self._has_stepped = self._is_merged = False
+        self._has_stepped = False
         self._own_steps = self._own_epochs = 0
         """The length in the config; 0 if it has none."""
         self._reached = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
 
+    @property
+    def learner(self) -> atoll.Learner:
+        """The learner of the last training."""
+        return self._site.learner
+
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and load the run's current parameters into the model."""
+        check_names(trainer)
         move_checkpoints(trainer)  # a default folder has only just been chosen
-        options = with_default_checkpoint(trainer.default_root_dir, self._options)
         self._own_steps, self._own_epochs = _steps_of(trainer), max(0, trainer.max_epochs or 0)
-        terms = terms_before_joining(self._invite, self._name, options)
-        accumulation = trainer.accumulate_grad_batches
-        division = division_in(terms, accumulation, _obstacle_in(trainer))
-        self._changes.callback(setattr, trainer, "accumulate_grad_batches", accumulation)
-        trainer.accumulate_grad_batches //= division.b
-        plan = _plan_of(trainer, self._own_steps, division)
-        self.learner = join(
-            pl_module,
-            trainer.optimizers,
-            invite=self._invite,
-            name=self._name,
-            options=options,
-            plan=plan,
-        )
+        job = _job_of(trainer, self._own_steps)
+        # They have begun to read, in the same order as at every other site. Have them made again.
+        trainer.fit_loop._combined_loader = None  # noqa: SLF001
+        self._changes.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
+        trainer.accumulate_grad_batches = self._site.assign(job).accumulation
+        # Lightning counts the steps of all optimizers, also for `max_steps`.
+        steps_done = self._reached[1] // (max(1, len(trainer.optimizers)) if job.epochs else 1)
+        folder = trainer.default_root_dir
+        self._site.join(pl_module, trainer.optimizers, steps_done=steps_done, folder=folder)
         for logger in trainer.loggers:
-            wrap(logger, "log_metrics", self._log)
+            atoll.wrap(logger, "log_metrics", self._log)
         if self._own_steps or self.learner.run_steps:
-            _follow_run(trainer.progress_bar_callback, self._step_of_run)
+            _follow_run(trainer.progress_bar_callback, lambda: self._site.run_step)
         # Lightning uses this seed for the samplers that it creates in multi-process training.
         os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
@@ -105,15 +94,12 @@ class AtollCallback(Callback):
             optimizer.register_step_post_hook(stepped) for optimizer in trainer.optimizers
         ]
 
-    def _step_of_run(self) -> tuple[int, int]:
-        return step_of_run(self.learner, self._own_steps)
-
     def _log(
         self, own: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
         """Log on the axis that all sites share, with Atoll's own figures."""
-        run_step, length = self._step_of_run()
-        own({**metrics, **figures_of_run(self.learner)}, run_step if length else step)
+        run_step, length = self._site.run_step
+        own({**metrics, **self._site.figures}, run_step if length else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -123,25 +109,20 @@ class AtollCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
-        loader, batches_per_step = trainer.train_dataloader, trainer.accumulate_grad_batches
-        if isinstance(loader, DataLoader):
-            has_leases = divide_rows(loader, self.learner, batches_per_step)
-            if has_leases:
-                self._changes.callback(restore_sampler, loader)
-            if has_leases or is_stream(loader):
-                loader._iterator = None  # noqa: SLF001  # persistent workers have the old stream
-                iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # they have begun to read
+        if isinstance(trainer.train_dataloader, DataLoader):
+            self._site.share(trainer.train_dataloader)
+            if self._site.assignment.reading != "own":
+                iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
-            lr_by_progress(config.scheduler, self._own_steps if by_step else self._own_epochs)
+            length = self._own_steps if by_step else self._own_epochs
+            atoll.lr_by_progress(config.scheduler, length)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """End any pause for evaluation or saving, and count the batch's tokens."""
-        self._pause.close()
-        self._is_merged = False
-        self._tokens += num_tokens(batch)
+        self._site.begin_batch(batch)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
@@ -154,12 +135,10 @@ class AtollCallback(Callback):
         self.learner.show(**trainer.callback_metrics)
         if self._has_stepped:
             self._has_stepped = False
-            tokens, self._tokens = self._tokens, 0
             loss = (outputs or {}).get("loss")  # manual optimization may return no loss
             if loss is not None and pl_module.automatic_optimization:
                 loss = loss * trainer.accumulate_grad_batches  # Lightning has divided by that
-            if not self.learner.step(tokens=tokens, loss=loss):
-                leave_if_told(self.learner)
+            if not self._site.step(loss=loss):
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
         _allow_more(trainer, trainer.current_epoch, trainer.global_step)
@@ -167,7 +146,7 @@ class AtollCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Swap in the merged model for Lightning to evaluate. The run doesn't wait."""
         if trainer.state.fn == "fit":
-            self._use_merged("evaluation")
+            self._site.pause("evaluation")
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report the results now, because no batch follows the last evaluation."""
@@ -178,27 +157,27 @@ class AtollCallback(Callback):
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """Swap in the merged model. The checkpoint still refers to the model's own tensors."""
-        if hasattr(self, "learner") and not self.learner.is_closed:
-            self._use_merged("saving")
-
-    def _use_merged(self, what: str) -> None:
-        if not self._is_merged:
-            self._is_merged = True
-            self._pause.enter_context(self.learner.merged(what))
+        self._site.pause("saving")
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Lightning raises an exception after SIGTERM. Send the remaining work even so."""
-        if hasattr(self, "learner") and self.learner.notice.is_given:
-            self._pause.close()
+        if self._site.has_joined and self.learner.notice.is_given:
+            self._site.resume()
             self.learner.close()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
-        self._is_merged = False
         self._changes.close()
-        close_with_merged_model(self.learner, self._pause)
+        self._site.close()
+
+
+def check_names(trainer: Trainer) -> None:
+    """Raise JoinError if the library no longer has a name that we rely on."""
+    LIBRARY.require(trainer, *NAMES)
+    LIBRARY.require(Callback, *(name for name in vars(AtollCallback) if name[:3] == "on_"))
+    LIBRARY.require(strategies, "DeepSpeedStrategy")
 
 
 def _steps_of(trainer: Trainer) -> int:
@@ -207,46 +186,23 @@ def _steps_of(trainer: Trainer) -> int:
     return int(steps) if 0 < steps < math.inf else 0
 
 
-def _obstacle_in(trainer: Trainer) -> str:
-    """Why this trainer's accumulation has to stay as it is; empty if it needn't."""
-    strategy = trainer.strategy
-    if type(strategy).__name__ == "DeepSpeedStrategy":
-        return "DeepSpeed keeps its own accumulation under Lightning"
+def _job_of(trainer: Trainer, config_steps: int) -> atoll.Job:
+    data = atoll.data_of(trainer.train_dataloader)
+    if trainer.reload_dataloaders_every_n_epochs and data.order == "shuffled":
+        data = replace(data, order="sampled")  # the next epoch may have other data
+    counts_epochs = config_steps not in (0, trainer.max_steps)
+    if counts_epochs:  # `limit_train_batches` may shorten them
+        data = replace(data, num_batches=int(trainer.num_training_batches))
     is_on_host = all(parameter.is_cpu for parameter in trainer.lightning_module.parameters())
-    return IS_OFFLOADED if is_on_host and strategy.root_device.type != "cpu" else ""
-
-
-def _plan_of(trainer: Trainer, config_steps: int, division: BatchDivision) -> SitePlan:
-    """What the config says, once its accumulation is divided."""
-    steps, epochs = config_steps * division.b, 0.0
-    if config_steps not in (0, trainer.max_steps):
-        epochs = float(trainer.max_epochs)
-        steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
-        steps *= trainer.max_epochs
-    num_rows, digest = fingerprint(getattr(trainer.train_dataloader, "dataset", None))
-    step_rows = step_rows_of(trainer.train_dataloader, trainer.accumulate_grad_batches)
-    batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 1
-    step_size = step_rows or batch_size * trainer.accumulate_grad_batches * trainer.world_size
-    if trainer.reload_dataloaders_every_n_epochs:  # the next epoch may have other data
-        step_rows = 0
-    reads_stream = is_stream(trainer.train_dataloader)
-    # They have begun to read, in the same order as at every other site. Have them made again.
-    trainer.fit_loop._combined_loader = None  # noqa: SLF001
-    rate = trainer.optimizers[0].defaults.get("lr") if trainer.optimizers else 0.0
-    clipping = clipping_of(trainer.gradient_clip_val)
-    return SitePlan(
-        steps,
-        epochs,
-        num_rows,
-        digest,
-        learning_rate=float(rate or 0),
-        clipping=clipping,
-        step_rows=step_rows,
-        step_size=step_size,
-        division=division.b,
-        why_whole=division.why_whole,
-        is_stream=reads_stream,
-        files=own_files.remarks(),
+    return atoll.Job(
+        replace(data, batch_size=data.batch_size or 1),
+        trainer.accumulate_grad_batches,
+        steps=0 if counts_epochs else config_steps,
+        epochs=trainer.max_epochs if counts_epochs else 0,
+        replicas=(trainer.distributed_sampler_kwargs or {}).get("num_replicas", 0),
+        is_offloaded=is_on_host and trainer.strategy.root_device.type != "cpu",
+        has_fixed_accumulation=isinstance(trainer.strategy, strategies.DeepSpeedStrategy),
+        clipping=trainer.gradient_clip_val or 0.0,
     )
 
 
@@ -254,8 +210,7 @@ def move_checkpoints(trainer: Trainer) -> None:
     """Save to a folder of this site's own, if another site on this machine has the same one."""
     for saver in trainer.checkpoint_callbacks:
         if getattr(saver, "dirpath", None):
-            saver.dirpath = own_files.own_folder(str(saver.dirpath))
-            own_files.note_if_moved(saver.dirpath)
+            saver.dirpath = atoll.own_folder(str(saver.dirpath))
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:
@@ -265,6 +220,7 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
     """
     for logger in trainer.loggers:
         if type(logger).__name__ == "TensorBoardLogger" and not isinstance(logger.version, str):
+            LIBRARY.require(logger, "_experiment")
             logger._experiment = type(logger)(logger.save_dir, logger.name, curve).experiment  # noqa: SLF001
 
 
@@ -292,8 +248,8 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
         has_begun = True
         own(trainer, module, outputs, batch, step - 1)
 
-    wrap(bar, "on_train_epoch_start", lambda *_: None)
-    wrap(bar, "on_train_batch_end", on_batch_end)
+    atoll.wrap(bar, "on_train_epoch_start", lambda *_: None)
+    atoll.wrap(bar, "on_train_batch_end", on_batch_end)
 
 
 def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:

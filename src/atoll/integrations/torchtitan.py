@@ -14,18 +14,20 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from atoll.core.plans import SitePlan
-from atoll.integrations.trainers import (
-    IS_OFFLOADED,
-    clipping_of,
-    division_in,
-    figures_of_run,
-    leave_if_told,
-    step_of_run,
+import atoll
+
+LIBRARY = atoll.Library("torchtitan", last_tried="0.5.0")
+NAMES = (
+    *("microbatch_generator", "should_continue_training", "gradient_accumulation_steps"),
+    *(f"engine.{name}" for name in ("load_checkpoint", "optim_step", "save_checkpoint")),
+    *(f"engine.{name}" for name in ("num_completed_steps", "model_parts")),
+    *(f"engine.optim.{name}" for name in ("optimizers", "lr_schedulers")),
+    *(f"engine.parallelism_context.{name}" for name in ("pp_enabled", "dp_enabled")),
+    *(f"config.training.{name}" for name in ("steps", "num_tokens_per_microbatch_per_dp_rank")),
+    *("config.optim.max_norm", "config.checkpointer.interval", "config.validator"),
+    "metrics_processor.log_validation",
 )
-from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
-from atoll.learner.join import terms_before_joining
-from atoll.patching import wrap
+"""What we need of a Trainer. `TitanLearner` checks those that depend on its version or config."""
 
 
 def continue_curve(logger: Any, curve: str) -> None:
@@ -41,22 +43,29 @@ def continue_curve(logger: Any, curve: str) -> None:
         # 0.4 passes the folder by position, and 0.5 by name.
         own(*map(renamed, args), **{name: renamed(value) for name, value in options.items()})
 
-    wrap(logger, "__init__", init)
+    atoll.wrap(logger, "__init__", init)
 
 
 class TitanLearner:
     """Call `connect` before `trainer.train()`. It joins once any checkpoint is loaded."""
 
-    learner: Learner
-
     def __init__(self, trainer: Any) -> None:
+        LIBRARY.require(trainer, *NAMES)
         self._trainer, self._engine, self._config = trainer, trainer.engine, trainer.config
+        self._site = atoll.Site(library=LIBRARY)
         self._goes_on = True
+        self._unseen = {"load_checkpoint"}
+        """The wrapped methods that have to be called before the next step begins."""
 
     def connect(self) -> None:
         """Wrap the trainer's methods."""
         trainer, metrics = self._trainer, self._trainer.metrics_processor
         is_0_4 = hasattr(metrics, "logger")
+        if not is_0_4:
+            offload = "config.parallelism.fsdp_enable_cpu_offloading"
+            LIBRARY.require(trainer, "metrics_processor.loggers", offload)
+        if self._config.validator is not None:
+            LIBRARY.require(trainer, "validator")
         loggers = [metrics.logger] if is_0_4 else metrics.loggers
         wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
             (self._engine, "load_checkpoint", self._load_and_join),
@@ -71,56 +80,51 @@ class TitanLearner:
         ]
         for owner, name, wrapper in wrappers:
             if owner is not None:
-                wrap(owner, name, wrapper)
+                LIBRARY.require(owner, name)
+                atoll.wrap(owner, name, wrapper)
 
     def _load_and_join(self, load: Callable[[], bool]) -> bool:
         is_loaded = load()
         engine, config = self._engine, self._config
         if engine.parallelism_context.pp_enabled:
-            raise JoinError("pipeline parallelism isn't supported: use data or tensor parallelism")
-        optimizers = list(engine.optim.optimizers)
-        rate = float(optimizers[0].defaults["lr"])
-        terms = terms_before_joining("", "", SiteOptions())
-        obstacle = IS_OFFLOADED if _is_offloaded(config) else ""
-        division = division_in(terms, self._trainer.gradient_accumulation_steps, obstacle)
-        self._trainer.gradient_accumulation_steps //= division.b
-        plan = SitePlan(
-            config.training.steps * division.b,
-            learning_rate=rate,
-            clipping=clipping_of(config.optim.max_norm),
-            step_size=self._step_tokens(),
-            division=division.b,
-            why_whole=division.why_whole,
-            is_stream=True,
+            raise atoll.JoinError(
+                "pipeline parallelism isn't supported: use data or tensor parallelism"
+            )
+        context = engine.parallelism_context
+        job = atoll.Job(
+            atoll.Data(config.training.num_tokens_per_microbatch_per_dp_rank, order="stream"),
+            self._trainer.gradient_accumulation_steps,
+            config.training.steps,
+            replicas=context.get_mesh("dp").size() if context.dp_enabled else 1,
+            is_offloaded=_is_offloaded(config),
+            clipping=config.optim.max_norm or 0.0,
         )
-        self.learner = join(engine.model_parts[0], optimizers, plan=plan)
+        self._trainer.gradient_accumulation_steps = self._site.assign(job).accumulation
+        optimizers = list(engine.optim.optimizers)
+        self._site.join(engine.model_parts[0], optimizers, steps_done=engine.num_completed_steps)
         for scheduler in engine.optim.lr_schedulers:
-            lr_by_progress(scheduler, config.training.steps)
+            atoll.lr_by_progress(scheduler, config.training.steps)
+        self._unseen.discard("load_checkpoint")
         return is_loaded
 
     def _own_batches(self, own: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
         """All sites read the data in the same order, and each takes its own micro-batches."""
-        seat, num_seats = self.learner.stream_seat
+        seat, num_seats = self._site.learner.stream_seat
 
         def every_nth(batches: Iterator[Any]) -> Iterator[Any]:
             # Whole turns, so that a checkpoint of the loader is at the beginning of one.
             while len(turn := list(islice(batches, num_seats))) == num_seats:
+                self._unseen.discard("microbatch_generator")
+                self._site.begin_batch()
                 yield turn[seat]
 
         return own(every_nth(iter(loader)))
 
-    def _step_tokens(self) -> int:
-        """The tokens of one step, in all processes together."""
-        context = self._engine.parallelism_context
-        num_replicas = context.get_mesh("dp").size() if context.dp_enabled else 1
-        tokens = self._config.training.num_tokens_per_microbatch_per_dp_rank * num_replicas
-        return int(tokens * self._trainer.gradient_accumulation_steps)
-
     def _step(self, step: Callable[[], Any]) -> Any:
         norm = step()
-        self._goes_on = self.learner.step(tokens=self._step_tokens() // dist.get_world_size())
-        if not self._goes_on:
-            leave_if_told(self.learner)
+        self._unseen.discard("optim_step")
+        tokens = self._site.assignment.step_size // dist.get_world_size()
+        self._goes_on = self._site.step(tokens=tokens)
         return norm
 
     def _save(self, save: Callable[..., bool], last_step: bool = False) -> bool:
@@ -129,35 +133,37 @@ class TitanLearner:
         step = self._engine.num_completed_steps
         if asked is None or not (last_step or step % asked.interval == 0):
             return save(last_step=False)
-        with self.learner.merged("saving"):
+        with self._site.learner.merged("saving"):
             is_saved = save(last_step=last_step)
             self._engine.checkpointer.maybe_wait_for_staging()  # until it has copied the weights
         return is_saved
 
     def _should_continue(self, _own: Callable[[], bool]) -> bool:
+        if self._unseen:
+            raise LIBRARY.changed(f"its loop doesn't call {min(self._unseen)}")
+        self._unseen = {"microbatch_generator", "optim_step"}
         if not self._goes_on:
-            self.learner.close()
+            self._site.close()
         return self._goes_on
 
     def _validate(self, validate: Callable[..., None], *args: Any) -> None:
-        with self.learner.merged():
+        with self._site.learner.merged():
             validate(*args)
 
     def _show_loss(
         self, own: Callable[..., None], step: int, loss: float | Tensor, *args: Any, **more: Any
     ) -> None:
-        self.learner.show(loss=loss)
+        self._site.learner.show(loss=loss)
         own(step, loss, *args, **more)
 
     def _show_held_out_loss(
         self, own: Callable[..., None], loss: float, *args: Any, **more: Any
     ) -> None:
-        self.learner.show(eval_loss=loss)
+        self._site.learner.show(eval_loss=loss)
         own(loss, *args, **more)
 
     def _log(self, own: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
-        step = step_of_run(self.learner, self._config.training.steps)[0]
-        own(metrics | figures_of_run(self.learner), step)
+        own(metrics | self._site.figures, self._site.run_step[0])
 
 
 def _is_offloaded(config: Any) -> bool:

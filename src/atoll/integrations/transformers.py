@@ -1,8 +1,8 @@
 """A callback that turns the Hugging Face `Trainer` into a learner.
 
 `Trainer` decides when to take a step, evaluate and save. The run decides when it ends. The callback
-tells the run what the config says, divides the batch and the data with the other sites, and makes
-the learning rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
+states the config's job, divides the batch and the data with the other sites, and makes the learning
+rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
 merged model, so early stopping and `load_best_model_at_end` are also based on the merged model.
 
 `state.global_step` stays the count of this site's own steps, because resuming depends on it.
@@ -17,43 +17,37 @@ import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import copy
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from atoll.core.plans import SitePlan
-from atoll.integrations.auto import own_files
-from atoll.integrations.shared_rows import divide_rows, step_rows_of
-from atoll.integrations.trainers import (
-    IS_OFFLOADED,
-    IS_RL,
-    BatchDivision,
-    check_invite,
-    clipping_of,
-    close_with_merged_model,
-    division_in,
-    figures_of_run,
-    fingerprint,
-    is_stream,
-    leave_if_told,
-    step_of_run,
-    with_default_checkpoint,
-)
-from atoll.learner import JoinError, Learner, SiteOptions, join, lr_by_progress
-from atoll.learner.attach import Forwards
-from atoll.learner.island.zero import engine_of
-from atoll.learner.join import terms_before_joining
-from atoll.patching import wrap
-from atoll.protocol.invite import Invite
+import atoll
 
 ENDLESS = 10**9
 """How many epochs a Trainer is allowed. A site may have to make up for others that are away."""
+LIBRARY = atoll.Library("transformers", last_tried="5.27.1")
+ACCELERATE = atoll.Library("accelerate", last_tried="1.16.0")
+NAMES = (
+    *("create_scheduler", "lr_scheduler", "training_step"),
+    *(f"callback_handler.{name}" for name in ("callbacks", "on_log", "train_dataloader")),
+    *(f"callback_handler.{name}" for name in ("model", "optimizer", "lr_scheduler")),
+    *(f"args.{name}" for name in ("gradient_accumulation_steps", "train_batch_size", "world_size")),
+    *(f"args.{name}" for name in ("max_steps", "num_train_epochs", "ignore_data_skip")),
+    *(f"args.{name}" for name in ("learning_rate", "max_grad_norm", "deepspeed_plugin")),
+    *(f"args.{name}" for name in ("eval_strategy", "save_strategy", "load_best_model_at_end")),
+    *(f"state.{name}" for name in ("global_step", "max_steps", "num_train_epochs")),
+    *(f"control.should_{name}" for name in ("training_stop", "evaluate", "save")),
+)
+"""What we need of a Trainer. `check_names` has the rest."""
+SHARING_SIZES = ("tp_size", "cp_size")
 
 log = logging.getLogger("atoll.learner")
 
@@ -65,57 +59,63 @@ class AtollCallback(TrainerCallback):
     learner.
     """
 
-    learner: Learner
-
     def __init__(
-        self, invite: str | Path | Invite = "", name: str = "", options: SiteOptions | None = None
+        self,
+        invite: str | Path | atoll.Invite = "",
+        name: str = "",
+        options: atoll.SiteOptions | None = None,
     ):
-        self._invite, self._name = check_invite(invite), name
-        self._options = options or SiteOptions()
-        self._merged = ExitStack()
-        """Holds the merged model in place, from the end of a step to the start of the next."""
+        self._site = atoll.Site(invite, name, options, LIBRARY)
         self._trainer: Any = None
         """The Trainer, if it has made its scheduler itself, and so can make another."""
         self._own_steps = self._scheduled_steps = 0
         """The length in the config, and the one that the scheduler was made for."""
-        self._division = BatchDivision()
-        self._divided_steps = 0
-        """The config's length in steps with the divided batch."""
         self._changes = ExitStack()
         """Gives the Trainer's arguments their own accumulation back."""
         self._loss: Any = None
         _introduce_trainers()
 
-    def divide_batch(self, args: TrainingArguments, values_for: Callable[[Any], Any]) -> Any:
-        """Divide the accumulation, before the Trainer builds its loop with `values_for(args)`.
+    @property
+    def learner(self) -> atoll.Learner:
+        """The learner of the last training."""
+        return self._site.learner
 
-        Returns those values. The last, `max_steps`, stays the config's, for the schedule.
+    def prepare(
+        self, trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
+    ) -> Any:
+        """State the job and divide the accumulation, before the Trainer builds its loop with
+        `values_for(args)`. Returns those values. The last, `max_steps`, stays the config's.
         """
         self._changes.close()  # the Trainer tries again if it has run out of memory
-        config_steps, accumulation = values_for(args)[-1], args.gradient_accumulation_steps
-        terms = terms_before_joining(self._invite, self._name, self._options)
-        self._division = division_in(terms, accumulation, _obstacle_in(args))
-        self._changes.callback(setattr, args, "gradient_accumulation_steps", accumulation)
-        args.gradient_accumulation_steps //= self._division.b
-        longer = copy(args)
-        longer.max_steps *= self._division.b if args.max_steps > 0 else 1
-        _, *values, self._divided_steps = values_for(longer)
-        return (ENDLESS, *values, config_steps)
+        check_names(trainer)
+        values = values_for(args)
+        if type(values) is not tuple:
+            raise LIBRARY.changed("set_initial_training_values doesn't return a tuple")
+        self._own_steps = values[-1]
+        assignment = self._site.assign(_job_of(trainer, args, loader, values_for))
+        own_accumulation = args.gradient_accumulation_steps
+        self._changes.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
+        args.gradient_accumulation_steps = assignment.accumulation
+        if assignment.reading == "leased":
+            args.ignore_data_skip = True  # the run knows which rows have been read
+        self._wrap_methods(trainer)
+        longer = copy(args)  # a stream's epoch is as long as the training
+        longer.max_steps *= assignment.division if args.max_steps > 0 else 1
+        return (ENDLESS, *values_for(longer)[1:-1], self._own_steps)
 
-    def meet(self, trainer: Trainer, loader: DataLoader[Any]) -> None:
-        """Called before training: let the Trainer's loggers and progress bar see the run's step."""
-        if step_rows_of(loader, 1):
-            trainer.args.ignore_data_skip = True  # the run knows which rows have been read
+    def _wrap_methods(self, trainer: Trainer) -> None:
+        """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
         self._trainer = trainer if makes_scheduler else None
-        wrap(trainer, "training_step", self._training_step)
-        wrap(trainer.callback_handler, "on_log", self._on_axis_of_run)
+        atoll.wrap(trainer, "training_step", self._training_step)
+        atoll.wrap(trainer.callback_handler, "on_log", self._on_axis_of_run)
         for callback in trainer.callback_handler.callbacks:
             if type(callback).__name__ == "ProgressCallback":
-                wrap(callback, "on_step_end", self._on_axis_of_run)
+                atoll.wrap(callback, "on_step_end", self._on_axis_of_run)
 
     def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
+        self._site.begin_batch()
         loss = own(*args, **more)
         # A CUDA graph overwrites its output in the next micro-batch.
         self._loss = loss.clone() if self._loss is None else self._loss + loss
@@ -124,14 +124,14 @@ class AtollCallback(TrainerCallback):
     def _on_axis_of_run(
         self, own: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
     ) -> Any:
-        if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
+        if self._site.has_joined:  # the Trainer may evaluate before it trains
             state = copy(state)
-            state.global_step, state.max_steps = step_of_run(self.learner, self._own_steps)
+            state.global_step, state.max_steps = self._site.run_step
             bar = getattr(getattr(own, "__self__", None), "training_bar", None)
             if bar is not None:
                 bar.total = state.max_steps
             if rest and isinstance(rest[-1], dict):  # the metrics to log
-                rest[-1].update(figures_of_run(self.learner))
+                rest[-1].update(self._site.figures)
         return own(args, state, *rest, **more)
 
     def on_train_begin(
@@ -149,39 +149,20 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        options = with_default_checkpoint(args.output_dir, self._options)
-        epochs = 0.0 if args.max_steps > 0 else float(args.num_train_epochs)
-        num_rows, digest = fingerprint(train_dataloader.dataset)
-        step_rows = step_rows_of(train_dataloader, args.gradient_accumulation_steps)
-        plan = SitePlan(
-            self._divided_steps,
-            epochs,
-            num_rows,
-            digest,
-            learning_rate=float(args.learning_rate),
-            clipping=clipping_of(args.max_grad_norm),
-            is_rl=_is_rl(args),
-            step_rows=step_rows,
-            step_size=args.train_batch_size * args.gradient_accumulation_steps * _replicas(args),
-            division=self._division.b,
-            why_whole=self._division.why_whole,
-            is_stream=is_stream(train_dataloader),
-            files=own_files.remarks(),
-        )
-        joining = {"tokenizer": processing_class, "options": options, "plan": plan}
-        self.learner = join(model, optimizer, invite=self._invite, name=self._name, **joining)
-        _tell_deepspeed(model, args.gradient_accumulation_steps)
-        self._forwards = Forwards(self.learner)
-        self._forwards.watch(model)
-        divide_rows(train_dataloader, self.learner, args.gradient_accumulation_steps)
-        self._own_steps = self._scheduled_steps = state.max_steps
-        lr_by_progress(lr_scheduler, state.max_steps)
+        if (state.num_train_epochs, state.max_steps) != (ENDLESS, self._own_steps):
+            raise LIBRARY.changed("its loop doesn't follow set_initial_training_values")
+        more = {"folder": args.output_dir, "tokenizer": processing_class}
+        self._site.join(model, optimizer, steps_done=state.global_step, **more)
+        self._site.watch(model)
+        self._site.share(train_dataloader)
+        self._scheduled_steps = state.max_steps
+        atoll.lr_by_progress(lr_scheduler, state.max_steps)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
     ) -> None:
         """Put this learner's own latest work back into the model, and follow the run's length."""
-        self._merged.close()
+        self._site.resume()
         length = self.learner.run_steps or self._own_steps
         state.max_steps = max(length, state.global_step + 2)  # or the Trainer would stop itself
         if length != self._scheduled_steps and self._trainer is not None:
@@ -198,10 +179,8 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Report the step to the learner, and stop training if the run is over."""
         applied = not getattr(optimizer, "step_was_skipped", False)
-        tokens = self._forwards.end_step()
         loss, self._loss = self._loss, None
-        if not self.learner.step(tokens=tokens, loss=loss, applied=applied):
-            leave_if_told(self.learner)
+        if not self._site.step(loss=loss, applied=applied):
             control.should_training_stop = True
             if self.learner.why_over:  # as the Trainer does after its own last step
                 control.should_evaluate |= args.eval_strategy == "steps"
@@ -214,9 +193,7 @@ class AtollCallback(TrainerCallback):
         """Swap in the merged model if the Trainer is about to evaluate or save."""
         may_load_best = control.should_training_stop and args.load_best_model_at_end
         if control.should_evaluate or control.should_save or may_load_best:
-            self._merged.close()
-            what = "evaluation" if control.should_evaluate else "saving"
-            self._merged.enter_context(self.learner.merged(what))
+            self._site.pause("evaluation" if control.should_evaluate else "saving")
 
     def on_log(
         self,
@@ -227,7 +204,7 @@ class AtollCallback(TrainerCallback):
         **_: object,
     ) -> None:
         """Show the Trainer's metrics on the run's page."""
-        if hasattr(self, "learner"):  # unset if the Trainer evaluates before it trains
+        if self._site.has_joined:  # the Trainer may evaluate before it trains
             # The page only has room for a few metrics, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
             figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
@@ -241,11 +218,21 @@ class AtollCallback(TrainerCallback):
             text = "%s: the Trainer stopped after %d steps, but the run is only %.0f%% complete"
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
-        close_with_merged_model(self.learner, self._merged, keep_current=bool(best))
+        self._site.close(keep_weights=bool(best))
         self._changes.close()
         if best:
             text = "%s: loaded the best merged model, from %s"
             log.info(text, self.learner.name, best)
+
+
+def check_names(trainer: Trainer) -> None:
+    """Raise JoinError if the library no longer has a name that we rely on."""
+    LIBRARY.require(trainer, *NAMES)
+    LIBRARY.require(TrainerCallback, *(name for name in vars(AtollCallback) if name[:3] == "on_"))
+    if LIBRARY.is_at_least(5):
+        sizes = (f"parallelism_config.{name}" for name in SHARING_SIZES)
+        LIBRARY.require(trainer.args, "parallelism_config", *sizes)
+    ACCELERATE.require(AcceleratedOptimizer, "step_was_skipped")
 
 
 @cache
@@ -253,8 +240,9 @@ def _introduce_trainers() -> None:
     """Callbacks can neither see their Trainer nor give it more epochs, so wrap the method in which
     it computes them. Trainers without our callback aren't affected.
     """
-    if not hasattr(Trainer, "set_initial_training_values"):
-        raise JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
+    if not LIBRARY.is_at_least(4, 50):
+        raise atoll.JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
+    LIBRARY.require(Trainer, "set_initial_training_values")
 
     def values(
         own: Any, trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any
@@ -264,45 +252,52 @@ def _introduce_trainers() -> None:
 
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, AtollCallback):
-                callback.meet(trainer, dataloader)
-                return callback.divide_batch(args, values_for)
+                return callback.prepare(trainer, args, dataloader, values_for)
         return values_for(args)
 
-    wrap(Trainer, "set_initial_training_values", values)
+    atoll.wrap(Trainer, "set_initial_training_values", values)
 
 
-def _is_rl(args: TrainingArguments) -> bool:
-    return hasattr(args, "temperature")  # TRL's trainers that sample from the model have one
+def _job_of(
+    trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
+) -> atoll.Job:
+    data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
+    if args.max_steps <= 0:  # with sequence parallelism, an epoch has more batches than the loader
+        one_epoch = copy(args)
+        one_epoch.num_train_epochs = one_epoch.gradient_accumulation_steps = 1
+        data = replace(data, num_batches=values_for(one_epoch)[-1])
+    return atoll.Job(
+        data,
+        args.gradient_accumulation_steps,
+        steps=max(0, int(args.max_steps)),
+        epochs=0 if args.max_steps > 0 else args.num_train_epochs,
+        training=atoll.guess_training(trainer),
+        replicas=_replicas(args),
+        is_offloaded=_is_offloaded(args),
+        learning_rate=float(args.learning_rate),
+        clipping=args.max_grad_norm or 0.0,
+    )
 
 
-def _obstacle_in(args: TrainingArguments) -> str:
-    """Why this config's accumulation has to stay as it is; empty if it needn't."""
-    if _is_rl(args):  # GRPO generates once for all the batches of a step
-        return IS_RL
-    zero = getattr(getattr(args, "deepspeed_plugin", None), "deepspeed_config", {})
+def _is_offloaded(args: TrainingArguments) -> bool:
+    """If we miss that, the batch is divided, which is slower but right."""
+    zero = getattr(args.deepspeed_plugin, "deepspeed_config", {})
     device = zero.get("zero_optimization", {}).get("offload_optimizer", {}).get("device")
     fsdp = getattr(args, "fsdp_plugin_args", None) or {}
     is_fsdp_offloaded = fsdp.get("cpu_offload") or os.environ.get("FSDP_OFFLOAD_PARAMS") == "true"
-    return IS_OFFLOADED if device in ("cpu", "nvme") or is_fsdp_offloaded else ""
-
-
-def _tell_deepspeed(model: nn.Module, accumulation: int) -> None:
-    """An engine has a copy of the accumulation, from the config."""
-    engine = engine_of(model.parameters())
-    if engine is not None:
-        one_batch = engine.train_batch_size() // engine.gradient_accumulation_steps()
-        engine.set_train_batch_size(one_batch * accumulation)
+    return device in ("cpu", "nvme") or bool(is_fsdp_offloaded)
 
 
 def _replicas(args: TrainingArguments) -> int:
     """How many processes read batches of their own. Those that split one model's work don't."""
     config = getattr(args, "parallelism_config", None)
-    sharing = [getattr(config, name, 1) or 1 for name in ("tp_size", "cp_size", "sp_size")]
+    sharing = [getattr(config, name, 1) or 1 for name in (*SHARING_SIZES, "sp_size")]
     return max(1, int(args.world_size) // math.prod(sharing))
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:
     """Replace the defaults that give a restart a new curve, or all sites the same name."""
+    check_names(trainer)
     args = trainer.args
     folder = str(Path(args.output_dir, "runs", curve))
     # Before version 5, the arguments have the folder, and call the run after `output_dir`.
@@ -324,7 +319,7 @@ def _reschedule(trainer: Trainer, num_steps: int) -> None:
     trainer.create_scheduler(num_training_steps=num_steps, optimizer=scheduler.optimizer)
     scheduler.lr_lambdas = trainer.lr_scheduler.lr_lambdas
     trainer.lr_scheduler = scheduler  # the Trainer's loop already holds this object
-    lr_by_progress(scheduler, num_steps)
+    atoll.lr_by_progress(scheduler, num_steps)
 
 
 def is_quality_metric(name: str, value: object) -> bool:

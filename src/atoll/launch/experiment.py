@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.integrations.auto.own_files import is_result
+from atoll.jobs.own_files import is_result
 from atoll.launch.work import MARKERS
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import SitesFile

@@ -27,7 +27,7 @@ from atoll.protocol.addresses import Address, is_loopback, parse_address
 from atoll.protocol.invite import Invite, read_invite, text_of, write_invite
 from atoll.protocol.passes import Role
 from atoll.protocol.private import write_private
-from atoll.protocol.site import KEEPS_OFF_HUB, SLICED, UNSLICED, WAIT_FOR_OPTIMIZER, WHOLE_LOOP
+from atoll.protocol.site import KEEPS_OFF_HUB, WAIT_FOR_OPTIMIZER
 from atoll.runs.run_file import read_run_file, to_plain
 from atoll.runs.run_folder import LOOPBACK, RunFolder
 from atoll.runs.sites import HERE, SitesFile, SiteTable
@@ -129,8 +129,6 @@ def bare_parts(
             env[KEEPS_OFF_HUB] = "1"
         if file.launch.wait_for_optimizer:
             env[WAIT_FOR_OPTIMIZER] = "1"
-        if not run.run.budget:
-            env[WHOLE_LOOP] = SLICED if run.run.divide_batch else UNSLICED
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,

@@ -1,11 +1,10 @@
-"""The API for training loops: `attach`, `join`, the learner they return, and LR schedules.
+"""The API for training loops: `join`, the learner that it returns, and LR schedules.
 
 Atoll changes the model's parameters only inside calls such as `join()` and `Learner.step()`, never
 in the background. `step()` never waits for the syncer or other learners. `join()` and `close()` may
 wait, up to a deadline.
 """
 
-from atoll.learner.attach import attach
 from atoll.learner.data import DataStream
 from atoll.learner.errors import (
     DataError,
@@ -28,7 +27,6 @@ __all__ = [
     "LearnerOverError",
     "SiteOptions",
     "TrainingOver",
-    "attach",
     "join",
     "lr_by_progress",
     "lr_lambda",

@@ -57,6 +57,8 @@ class SharedRows:
     def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
         self._channel, self._run_order, self._own_order = channel, run_order, own_order
         self._num_own = 0
+        self.is_used = False
+        """Whether any row has been drawn."""
         self._is_repeating = False
         self.reader = LeaseReader(channel.progress.lease_items)
         self.num_ahead = 0
@@ -82,6 +84,7 @@ class SharedRows:
 
     def take(self, batch_size: int, group: DataGroup) -> list[int]:
         """The indices of a group's next batch."""
+        self.is_used = True
         num_rows, run = batch_size * group.num_groups, self._channel.progress
         leased = self.reader.draw(run.leases, num_rows) if self.num_ahead else []
         places = [(self._run_order, place) for place in leased]

@@ -11,6 +11,7 @@ import logging
 import os
 import random
 import re
+import secrets
 import socket
 import sys
 import time
@@ -32,7 +33,8 @@ from torch.utils.hooks import RemovableHandle
 
 from atoll.core.events import JoinAsked
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.plans import SitePlan
+from atoll.core.job import Assignment
+from atoll.core.plans import Plan
 from atoll.errors import is_temporary
 from atoll.learner.data import DataGroup
 from atoll.learner.driver import Channel, LearnerDriver
@@ -43,7 +45,7 @@ from atoll.learner.island.saved_shard import ShardDescription
 from atoll.learner.island.setup import jobs_for, saved_versions
 from atoll.learner.island.together import Together
 from atoll.learner.island.weights import Weights, modules_of, reshard
-from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of
+from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
 from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
@@ -96,7 +98,6 @@ def join(
     params: Mapping[str, Tensor] | None = None,
     tokenizer: Any = None,
     options: SiteOptions = SiteOptions(),  # noqa: B008  # it is frozen
-    plan: SitePlan | None = None,
 ) -> Learner:
     """Join a run. When this returns, the model has the run's current parameters.
 
@@ -107,8 +108,10 @@ def join(
     address of a run in a bucket. `name` must stay the same across restarts. Both default to the
     variables `ATOLL_INVITE` and `ATOLL_NAME`, and the name then to the hostname. `params` lists the
     tensors to merge, if they aren't simply the model's parameters. `tokenizer` is included when the
-    model is exported. `plan` is what a trainer's config says about the run. Raises `JoinError` if
-    joining fails.
+    model is exported. Raises `JoinError` if joining fails.
+
+    The sites only share the run's steps, with whole batches. To have your batch, your data and
+    your length divided, state them with `attach`, or with a `Site`.
 
     This reseeds Python, NumPy and torch, so that learners running the same script draw different
     batches. To use your own seed, set it after joining. A DataLoader with its own generator should
@@ -117,14 +120,25 @@ def join(
     If the run is already over, the model gets the final parameters, and the first `step` returns
     False.
     """
+    local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
+    return join_with(None, local, invite, name, options)
+
+
+def join_with(
+    plan: Plan | None,
+    local: LocalModel,
+    invite: str | Path | Invite,
+    name: str,
+    options: SiteOptions,
+) -> Learner:
+    """`join` for a site that may have a plan."""
     _show_log()
     site.tell("joining")
-    invite, name = _invite_or_default(invite), name or os.environ.get(site.NAME, "")
+    invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
     options = with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
-    local = _LocalModel(model, _unwrapped(optimizer), params, tokenizer)
-    ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
+    ranks = Ranks(options.join_s) if count_processes() > 1 else Alone()
     local = ranks.agreed(local.inside_deepspeed)
     name = ranks.agreed(lambda: _check_setup(local, name, ranks.size))
     names = set(ranks.exchange(name))
@@ -141,16 +155,18 @@ def join(
     ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
     if plan is not None:
         plan = with_optimizers(plan, local.optimizers, ceiling)
+        if local.engine is not None and plan.assignment.division > 1:
+            ranks.agreed(lambda: set_accumulation(local.engine, plan.assignment.accumulation))
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model
     # With `params`, or with ZeRO, what is merged aren't the model's own parameters.
-    described = local.model if params is None and not local.engine else None
+    described = local.model if local.params is None and not local.engine else None
     # ZeRO's optimizer has flat copies of many tensors, which the checks can't compare with those.
     checked = () if local.engine else local.optimizers
     spots = ranks.agreed(lambda: SpotChecks(name, access, described, checked, local.frozen()))
     access.installing = spots.installing
     data_group = _data_group(ranks, options.same_data)
-    who = Membership(name, run.name, run.terms, options.leave_s, data_group, plan or SitePlan())
+    who = Membership(name, run.name, run.terms, options.leave_s, data_group, plan)
     scaled = [
         ScaledSteps(inner, lambda: processes.channel.progress.scaling, ceiling)
         for inner in local.optimizers
@@ -186,13 +202,11 @@ def join(
 
 
 @short_traceback
-def terms_before_joining(invite: str | Path | Invite, name: str, options: SiteOptions) -> RunTerms:
-    """The run's settings, for a trainer that needs them to build its loop. All of a site's
-    processes call this. Raises JoinError.
-    """
+def terms_of(invite: str | Path | Invite, name: str, options: SiteOptions) -> RunTerms:
+    """The run's settings. All of a site's processes call this together. Raises JoinError."""
     _show_log()
-    invite, name = _invite_or_default(invite), name or os.environ.get(site.NAME, "")
-    ranks = Ranks(options.join_s) if _num_processes() > 1 else Alone()
+    invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
+    ranks = Ranks(options.join_s) if count_processes() > 1 else Alone()
 
     def ask() -> object:
         if not ranks.is_first:
@@ -204,7 +218,8 @@ def terms_before_joining(invite: str | Path | Invite, name: str, options: SiteOp
     return msgspec.convert(ranks.exchange(ranks.agreed(ask))[0], RunTerms)
 
 
-def _invite_or_default(invite: str | Path | Invite) -> str | Path | Invite:
+def invite_or_default(invite: str | Path | Invite) -> str | Path | Invite:
+    """The given invite, or else that of the environment. Raises JoinError."""
     invite = invite or os.environ.get(site.INVITE, "")
     if not invite:
         raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
@@ -278,7 +293,7 @@ def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "
 
 
 @dataclass(frozen=True, slots=True)
-class _LocalModel:
+class LocalModel:
     """The model, optimizers and tokenizer that this process passed to `join`."""
 
     model: nn.Module | None
@@ -288,7 +303,7 @@ class _LocalModel:
     engine: Any = None
     """The DeepSpeed engine, if its optimizer trains a copy of the weights."""
 
-    def inside_deepspeed(self) -> _LocalModel:
+    def inside_deepspeed(self) -> LocalModel:
         """If DeepSpeed trains this model: its engine's model and optimizer instead of the given."""
         engine, model = engine_of(self.merged().values()), self.model
         if type(model).__name__ == "DeepSpeedEngine":
@@ -332,7 +347,7 @@ class _LocalModel:
         return Layout.from_specs(specs, terms.protocol.P, blank)
 
 
-def _unwrapped(
+def unwrapped(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
     """The optimizers as a sequence, without library wrappers."""
@@ -346,7 +361,7 @@ def _unwrapped(
     return found
 
 
-def _check_setup(local: _LocalModel, name: str, num_processes: int) -> str:
+def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
     modules = modules_of(local.model)
@@ -410,7 +425,7 @@ class _Run:
 
 
 def _agree_on_run(
-    ranks: Ranks | Alone, local: _LocalModel, endpoint: Endpoint | None, until_s: float
+    ranks: Ranks | Alone, local: LocalModel, endpoint: Endpoint | None, until_s: float
 ) -> _Run:
     """Get the run's settings, and make sure that every process has the run's layout."""
 
@@ -522,7 +537,7 @@ def _were_replaced(own_norms: Mapping[str, Tensor], weights: Weights) -> bool:
     )
 
 
-def _start_of(ranks: Ranks | Alone, local: _LocalModel, run: _Run, weights: Weights) -> Start:
+def _start_of(ranks: Ranks | Alone, local: LocalModel, run: _Run, weights: Weights) -> Start:
     """Whether this site's own weights are new or pretrained. On a slow link, the syncer only sees
     version 0 after much of the training.
     """
@@ -534,11 +549,11 @@ def _start_of(ranks: Ranks | Alone, local: _LocalModel, run: _Run, weights: Weig
 
 def _make_processes(
     ranks: Ranks | Alone,
-    local: _LocalModel,
+    local: LocalModel,
     run: _Run,
     name: str,
     options: SiteOptions,
-    plan: SitePlan | None,
+    plan: Plan | None,
 ) -> OneProcess | Together:
     """Create the object that does the driver's jobs in this process."""
     channel = Channel()
@@ -560,7 +575,9 @@ def _make_processes(
     driver = None
     if run.endpoint is not None:
         process = _process_name(jobs.model.device, ranks.size)
-        training = kind_of_training(start, local.optimizers, plan)
+        is_rl = plan is None and run.terms.job.training == "reinforcement"
+        known = Plan(assignment=Assignment(scales_rate=False)) if is_rl else plan
+        training = kind_of_training(start, local.optimizers, known)
         driver = LearnerDriver(run.endpoint, run.terms, options, jobs, channel)
         driver.newest.update(saved)
         driver.tell(JoinAsked(process, plan, may_use_own=not saved, training=training))
@@ -596,11 +613,23 @@ def _seed_the_process(who: Membership, incarnation: int) -> None:
     Scripts usually have the same seed at every site. Without this, all learners would draw the same
     batches, and a restarted learner would repeat its earlier batches.
     """
+    forget_common_seed()
     seed = who.own_seed(f"{torch.initial_seed()}/{who.name}/{incarnation}")
     torch.manual_seed(seed)
     random.seed(seed)
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed(seed % 2**32)
+
+
+def forget_common_seed() -> None:
+    """If the script has no seed of its own, let its processes draw differently again, as they would
+    without `atoll run`. That had seeded them all alike, so that the sites get the same data.
+    """
+    if str(torch.initial_seed()) == os.environ.get(site.SEED):
+        torch.manual_seed(secrets.randbits(63))
+        random.seed()
+        if "numpy" in sys.modules:
+            sys.modules["numpy"].random.seed()
 
 
 def _process_name(device: torch.device, num_devices: int) -> str:
@@ -612,7 +641,7 @@ def _process_name(device: torch.device, num_devices: int) -> str:
     return f"{this} on {socket.gethostname()}, {many}{hardware}"[:LONGEST_PROCESS]
 
 
-def _num_processes() -> int:
+def count_processes() -> int:
     """How many processes this learner has."""
     if not (dist.is_available() and dist.is_initialized()):
         if os.environ.get("WORLD_SIZE", "1") != "1":

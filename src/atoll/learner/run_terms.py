@@ -11,13 +11,14 @@ import json
 import logging
 import random
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any
 
 import msgspec
 
 from atoll.core.backoff import next_pause_s
-from atoll.core.settings import ProtocolSettings, SettingsError, StartSetting
+from atoll.core.job import RunRules
+from atoll.core.settings import JobSettings, ProtocolSettings, SettingsError, StartSetting
 from atoll.links import LinkBrokenError, LinkError, RefusedError
 from atoll.links.bulk_connection import Request
 from atoll.links.choice import transport_for
@@ -160,6 +161,15 @@ class RunTerms:
     is_factor_fixed: bool = False
     """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
     divide_batch: bool = True
+    has_length: bool = True
+    """Whether the run file has a budget. Otherwise the sites' jobs set the length."""
+    is_guest: bool = False
+    job: JobSettings = field(default_factory=JobSettings)
+
+    @property
+    def rules(self) -> RunRules:
+        """What a site's assignment depends on."""
+        return RunRules(self.protocol.M, self.divide_batch, self.has_length, self.is_guest)
 
     def for_model(self, numel: int) -> RunTerms:
         """With the P for a model of this size, unless the run's layout has settled that."""

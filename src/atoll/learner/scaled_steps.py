@@ -21,17 +21,16 @@ from __future__ import annotations
 
 import math
 import re
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 from atoll.core.scaling import (
     FINE_TUNE,
     NEW_GAME,
@@ -53,24 +52,20 @@ CEILING_TIMES_WIDTH = 0.12
 """roberta-base, which is 768 wide, learned at 1.7e-4, and collapsed for good at 3.4e-4."""
 ADAPTER_TIMES = 10
 """An adapter takes about this many times the rate of the matrix that it stands for."""
-RL_PACKAGES = ("gym", "gymnasium", "openrlhf", "torchrl", "verl")
 
 
-def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: SitePlan | None) -> str:
+def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: Plan | None) -> str:
     """What to tell the syncer, which chooses the merge rule, and what to scale."""
     names = [getattr(optimizer, "inner_name", type(optimizer).__name__) for optimizer in optimizers]
     if start == "new":
         has_muon = any("Muon" in name for name in names)  # it leaves some tensors to others
         return NEW_GAME if len(names) > 1 and not has_muon else NEW_MODEL
-    if (plan and plan.is_rl) or has_rl_package():
+    if plan and not plan.assignment.scales_rate:
         return REWARDS
+    if plan and not optimizers and plan.job.optimizer != "unknown":  # the loop scales it itself
+        return FINE_TUNE
     others = [name for name in names if name != "Muon"]
     return FINE_TUNE if len(others) == 1 and CHECKED.fullmatch(others[0]) else UNCHECKED
-
-
-def has_rl_package() -> bool:
-    """Whether this process seems to learn by reinforcement."""
-    return any(package in sys.modules for package in RL_PACKAGES)
 
 
 def rate_ceiling(layout: Layout) -> float:
@@ -86,12 +81,18 @@ def rate_ceiling(layout: Layout) -> float:
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
 
 
-def with_optimizers(plan: SitePlan, optimizers: Sequence[Optimizer], ceiling: float) -> SitePlan:
-    """A plan with what the run has to know about scaling these optimizers."""
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    if not any(map(_has_ceiling, groups)):
-        return replace(plan, is_sgd=True)
-    return replace(plan, ceiling=ceiling if ceiling < math.inf else 0.0)
+def with_optimizers(plan: Plan, optimizers: Sequence[Optimizer], ceiling: float) -> Plan:
+    """A plan with what the run has to know about these optimizers."""
+    job, groups = plan.job, [group for each in optimizers for group in each.param_groups]
+    if optimizers:
+        # Its groups may be warming up. DeepSpeed's optimizer has no defaults.
+        rate = getattr(optimizers[-1], "defaults", {}).get("lr")
+        rate = job.learning_rate or (rate if isinstance(rate, float) else 0.0)
+        kind: Literal["adam", "sgd"] = "adam" if any(map(_has_ceiling, groups)) else "sgd"
+        job = replace(job, optimizer=kind, learning_rate=rate)
+    has_ceiling = job.optimizer == "adam" and ceiling < math.inf
+    remarks = replace(plan.remarks, rate_ceiling=ceiling if has_ceiling else 0.0)
+    return replace(plan, job=job, remarks=remarks)
 
 
 def rate_of(optimizer: Optimizer) -> float:

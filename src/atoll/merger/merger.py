@@ -27,10 +27,10 @@ from atoll.merger.orders import (
     FULL,
     NOT_FINITE,
     STORE,
-    Assignment,
     Checked,
     Measures,
     MergeOrder,
+    MergerSetup,
     SendFolded,
     UploadId,
 )
@@ -92,24 +92,24 @@ class _Held:
 class Merger:
     """See `MergerCalls`. Its methods raise MergerFailed, and may be called from any threads."""
 
-    def __init__(self, assignment: Assignment, blobs: Blobs) -> None:
+    def __init__(self, setup: MergerSetup, blobs: Blobs) -> None:
         # Tiles are merged side by side instead. On busy cores, torch's threads would spend a
         # hundred times longer waiting for each other than computing.
         torch.set_num_threads(1)
         self.blobs = blobs
-        self.number = assignment.number
-        self._uplink = assignment.uplink
-        layout = Layout.from_dict(assignment.layout)
+        self.number = setup.number
+        self._uplink = setup.uplink
+        layout = Layout.from_dict(setup.layout)
         self._tiles = layout.tiles
         self._own_tiles = [
-            [tile for tile in tiles if tile.owner(assignment.num_mergers) == self.number]
+            [tile for tile in tiles if tile.owner(setup.num_mergers) == self.number]
             for tiles in layout.tiles
         ]
         FASTEST.expect(layout.numel)
-        self._owed = OwedTiles(assignment.state_bytes, assignment.scratch)
-        self._threads = thread_pool("tiles", assignment.num_threads)
-        self._products = thread_pool("products", assignment.num_threads)
-        self._folding = thread_pool("fold", assignment.num_threads)
+        self._owed = OwedTiles(setup.state_bytes, setup.scratch)
+        self._threads = thread_pool("tiles", setup.num_threads)
+        self._products = thread_pool("products", setup.num_threads)
+        self._folding = thread_pool("fold", setup.num_threads)
         self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
         self._uploads: dict[int, _Held] = {}

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from atoll.merger import MergerFailed, MergerLost, machine
-from atoll.merger.orders import STORE, Assignment, Failure
+from atoll.merger.orders import STORE, Failure, MergerSetup
 from atoll.merger.process import MAX_CALLS
 from atoll.store.interface import Blobs
 from atoll.store.listing import own_names
@@ -37,15 +37,15 @@ log = logging.getLogger("atoll.syncer")
 class _Actor:
     """Runs in Ray's worker process."""
 
-    def __init__(self, assignment: Assignment, last_entry: str, keys: dict[str, str]) -> None:
+    def __init__(self, setup: MergerSetup, last_entry: str, keys: dict[str, str]) -> None:
         from atoll.merger.merger import Merger
 
         os.environ.update(keys | dict(os.environ))  # the machine's own come first
-        blobs, self._store = store_at(assignment.store), assignment.store
+        blobs, self._store = store_at(setup.store), setup.store
         # Ask by name first, because a network disk may give an old listing.
         self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, last_entry))
         state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
-        self._merger = Merger(replace(assignment, state_bytes=state_bytes), blobs)
+        self._merger = Merger(replace(setup, state_bytes=state_bytes), blobs)
 
     def call(self, method: str, *args: Any) -> Any:
         if not self._sees_run:
@@ -133,7 +133,7 @@ def cluster_memory_bytes() -> int:
     return int(len(sizes) * min(sizes, default=0))
 
 
-def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
+def start_actors(setup: MergerSetup, blobs: Blobs) -> list[MergerActor]:
     """Start a merger on each machine that has CPUs."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -146,10 +146,8 @@ def start_actors(assignment: Assignment, blobs: Blobs) -> list[MergerActor]:
     keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
     actors, last_entry = [], own_names(blobs, LOG)[-1]
     for number, node in enumerate(sorted(nodes, key=lambda node: node["NodeID"])):
-        threads = max(assignment.num_threads, int(node["Resources"]["CPU"]))
-        own = replace(
-            assignment, number=number, num_mergers=len(nodes), num_threads=threads, scratch=""
-        )
+        threads = max(setup.num_threads, int(node["Resources"]["CPU"]))
+        own = replace(setup, number=number, num_mergers=len(nodes), num_threads=threads, scratch="")
         place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
         name = f"merger {number} on {node['NodeManagerHostname']}"
         actor = kind.options(scheduling_strategy=place).remote(own, last_entry, keys)

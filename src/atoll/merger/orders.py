@@ -14,7 +14,7 @@ from atoll.tensors.settings import Codec, MergeSettings
 STORE, FULL, NOT_FINITE = "disk", "disk_full", "not_finite"
 
 
-class Assignment(Struct, frozen=True):
+class MergerSetup(Struct, frozen=True):
     """All that a merger needs to start. It is merger `number` of `num_mergers`."""
 
     layout: dict[str, Any]

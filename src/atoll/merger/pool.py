@@ -23,12 +23,12 @@ from typing import Any
 from atoll.deleting import delete_stored
 from atoll.merger import MergerFailed, MergerLost, machine
 from atoll.merger.orders import (
-    Assignment,
     Checked,
     GateCalls,
     Measures,
     MergeOrder,
     MergerHandle,
+    MergerSetup,
     UploadId,
 )
 from atoll.merger.process import MergerProcess, import_merger
@@ -88,8 +88,8 @@ class MergerPool:
         cores = machine.num_cores()
         num_own = num_processes(layout, options.num_learners, cores)
         num_mergers = num_own or 1
-        assignments = [
-            Assignment(
+        setups = [
+            MergerSetup(
                 layout=layout.to_dict(),
                 uplink=options.uplink,
                 number=number,
@@ -104,16 +104,14 @@ class MergerPool:
         ]
         self.mergers: Sequence[MergerHandle] = ()
         if not options.on_ray and not num_own:
-            self.mergers = [_Inside(assignments[0], options)]
+            self.mergers = [_Inside(setups[0], options)]
             return
         if options.on_ray:
             from atoll.merger.on_ray import start_actors
 
-            self.mergers = start_actors(assignments[0], options.blobs)
+            self.mergers = start_actors(setups[0], options.blobs)
         else:
-            self.mergers = [
-                MergerProcess(assignment, options.gate, self._lost) for assignment in assignments
-            ]
+            self.mergers = [MergerProcess(setup, options.gate, self._lost) for setup in setups]
         new_thread("mergers", self._watch, on_crash=self._lost).start()
 
     @property
@@ -244,12 +242,12 @@ def _sum(values: Sequence[float]) -> float:
 class _Inside:
     """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
 
-    def __init__(self, assignment: Assignment, options: PoolOptions) -> None:
+    def __init__(self, setup: MergerSetup, options: PoolOptions) -> None:
         import_merger()
         from atoll.merger.merger import Merger
         from atoll.merger.server import TileServer
 
-        self.merger = Merger(assignment, options.blobs)
+        self.merger = Merger(setup, options.blobs)
         self._server = TileServer(self.merger, options.gate, options.tls, options.on_lost)
 
     def call(self, method: str, *args: Any) -> Future[Any]:

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from atoll.merger import MergerLost
-from atoll.merger.orders import Assignment, GateCalls, MergerCalls, Permit, TileRequest
+from atoll.merger.orders import GateCalls, MergerCalls, MergerSetup, Permit, TileRequest
 from atoll.merger.pipe import Pipe, read_first
 from atoll.threads import OnCrash, thread_pool
 
@@ -45,7 +45,7 @@ log = logging.getLogger("atoll.syncer")
 class MergerProcess:
     """See `MergerHandle`. Calls and connections wait in the sockets until the process is ready."""
 
-    def __init__(self, assignment: Assignment, gate: GateCalls, on_lost: OnCrash) -> None:
+    def __init__(self, setup: MergerSetup, gate: GateCalls, on_lost: OnCrash) -> None:
         calls, their_calls = socket.socketpair()
         self._connections, their_connections = socket.socketpair(type=socket.SOCK_DGRAM)
         self._connections.setblocking(False)
@@ -60,13 +60,13 @@ class MergerProcess:
                 env=KEEP_MEMORY | dict(os.environ),
                 process_group=0,  # Ctrl-C is for the syncer, which stops its mergers last
             )
-        self._number, self._on_lost = assignment.number, on_lost
+        self._number, self._on_lost = setup.number, on_lost
 
         def start(method: str, arguments: tuple[Any, ...]) -> Any:
             return getattr(gate, method)(*arguments)
 
         self._pipe = Pipe(calls, GateCalls, start, MergerCalls, self._lost)
-        self._pipe.open(first=assignment)
+        self._pipe.open(first=setup)
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """See `MergerHandle`."""
@@ -133,9 +133,9 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     body = read_first(calls)
     if not body:
         return
-    assignment = msgspec.msgpack.decode(body, type=Assignment)
-    logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {assignment.number}: %(message)s")
-    merger = Merger(assignment, store_at(assignment.store))
+    setup = msgspec.msgpack.decode(body, type=MergerSetup)
+    logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {setup.number}: %(message)s")
+    merger = Merger(setup, store_at(setup.store))
     threads = thread_pool("call", MAX_CALLS)
 
     def start(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
@@ -143,7 +143,7 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
 
     pipe = Pipe(calls, MergerCalls, start, GateCalls, _exit)
     pipe.open()
-    tls = server_context(*map(Path, assignment.tls)) if assignment.tls else None
+    tls = server_context(*map(Path, setup.tls)) if setup.tls else None
     server = TileServer(merger, _RemoteGate(pipe), tls, _exit)
     while True:
         handed, descriptors, *_ = socket.recv_fds(connections, HANDED.size, 1)

@@ -94,7 +94,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         checkpoint.mkdir(parents=True, exist_ok=True)
         # It may take any time to start, because downloading a large model takes hours.
         line = CommandLine(shlex.split(part.table.command))
-        job = SiteJob(line, invite, str(file), part.name, checkpoint, may_finish=True)
+        job = SiteJob(line, invite, str(file), part.name, checkpoint)
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
         stopped_by_us: list[ExitReason] = []
 

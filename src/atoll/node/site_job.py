@@ -6,14 +6,15 @@ import logging
 import math
 import os
 import time
+import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from atoll.auto import boot
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.deleting import delete_file
-from atoll.integrations.auto import boot
 from atoll.node.restarts import FailedStart
 from atoll.node.supervisor import Attempt, CommandLine, ExitReason
 from atoll.observe.page.history import HELD_OUT
@@ -38,15 +39,13 @@ log = logging.getLogger("atoll.run")
 
 @dataclass(frozen=True, slots=True)
 class SiteJob:
-    """A `Job`. It gives `line` its environment. `place` is where `invite` was read from."""
+    """A `Supervised`. It gives `line` its environment. `place` is where `invite` was read from."""
 
     line: CommandLine
     invite: Invite
     place: str
     name: str
     checkpoint: Path
-    may_finish: bool = False
-    """Whether the command may end before the run. The last site to do so ends the run."""
 
     @property
     def _over_file(self) -> Path:
@@ -54,7 +53,7 @@ class SiteJob:
         return self.checkpoint / f"{self.name}.over"
 
     def command(self) -> CommandLine | ExitReason:
-        """See `Job`."""
+        """See `Supervised`."""
         if self._was_over():
             return ExitReason(0, OVER_ALREADY)
         return replace(self.line, env=self._environment())
@@ -69,8 +68,11 @@ class SiteJob:
             "WANDB_RUN_ID": curve,
             "WANDB_RESUME": "allow",
         }
+        # Splits, shuffles and sets of labels come out the same at all sites, also without a seed.
+        seed = str(zlib.crc32(self.invite.run_id.encode()))
         return {
             **wandb,
+            "PYTHONHASHSEED": seed,
             **os.environ,
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             site.INVITE: self.place,
@@ -78,6 +80,7 @@ class SiteJob:
             site.CHECKPOINT: str(self.checkpoint),
             site.RUN_ID: self.invite.run_id,
             site.CURVE: curve,
+            site.SEED: seed,
         }
 
     def _was_over(self) -> bool:
@@ -95,18 +98,18 @@ class SiteJob:
         return False
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Job`."""
+        """See `Supervised`."""
         return NO_TRAINING if attempt.has("python") else NO_PYTHON
 
     def joined(self) -> None:
-        """See `Job`."""
+        """See `Supervised`."""
         log.info("the command has joined the run")  # some trainers hide the learner's log
         with suppress(OSError):
             delete_file(self._over_file)  # the budget may have been raised
         announce_final_loss(self.invite, self.name)
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Job`."""
+        """See `Supervised`."""
         if attempt.has("over"):
             self._note_end(attempt)
         why = attempt.last("mistake")
@@ -140,7 +143,7 @@ class SiteJob:
 
     def _finished_early(self, attempt: Attempt) -> ExitReason:
         """The command has exited with 0, but hasn't seen the run end."""
-        if self.may_finish and attempt.has("done"):
+        if attempt.has("done"):
             tell_done(self.invite, self.name)
             return ExitReason(0, "the command has finished. The run ends when all sites have")
         until_s = time.monotonic() + LAST_WORK_S

@@ -127,7 +127,7 @@ class Attempt:
         return FailedStart(self.worked_s, has_progressed, is_outage, was_killed)
 
 
-class Job(Protocol):
+class Supervised(Protocol):
     """What differs between a site and the syncer."""
 
     def command(self) -> CommandLine | ExitReason:
@@ -146,7 +146,7 @@ class Job(Protocol):
 class Supervisor:
     """Call `run` in the main thread."""
 
-    def __init__(self, job: Job, restarts: Restarts, report: StateFile) -> None:
+    def __init__(self, job: Supervised, restarts: Restarts, report: StateFile) -> None:
         self._job, self._restarts, self._report = job, restarts, report
         self._told_at_s: float | None = None
         """When it was told to stop."""

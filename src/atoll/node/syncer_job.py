@@ -53,25 +53,25 @@ def keep_syncer(part: Part, home: Path) -> ExitReason:
 
 @dataclass(frozen=True, slots=True)
 class SyncerJob:
-    """A `Job`. Unlike a trainer's, the syncer's exit code can be trusted."""
+    """A `Supervised`. Unlike a trainer's, the syncer's exit code can be trusted."""
 
     part: Part
     folder: RunFolder
 
     def command(self) -> CommandLine:
-        """See `Job`."""
+        """See `Supervised`."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
         return CommandLine(words, dict(os.environ), leave_s=LEAVE_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Job`."""
+        """See `Supervised`."""
         return "Atoll is still loading"
 
     def joined(self) -> None:
-        """See `Job`. The syncer logs that itself."""
+        """See `Supervised`. The syncer logs that itself."""
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Job`."""
+        """See `Supervised`."""
         if attempt.status == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.status == site.MISTAKE:

@@ -48,26 +48,28 @@ def _are_figures(value: dict[str, float]) -> bool:
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
-    "step epoch block merged merged_cut budget fragment tau base heard versions rows "
-    "up_bytes_s down_bytes_s backlog period step_rows lease_items step_size steps_ahead origins "
-    "done_step batch_rows least_rows seat settled"
+    "step epoch block merged merged_cut budget fragment tau base heard versions "
+    "up_bytes_s down_bytes_s backlog period lease_items step_size steps_ahead origins done_step "
+    "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     "merged_in": _from(-1, LARGEST),
     **dict.fromkeys(("pace_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
     **dict.fromkeys(
-        ("epochs", "learning_rate", "clipping", "ceiling", "rate_limit"), _from(0, 1e18)
+        ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _from(0, 1e18)
     ),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
-    **dict.fromkeys(("why_whole", "files"), _text(LONGEST_REMARK)),
+    **dict.fromkeys(("guesses", "files"), _text(LONGEST_REMARK)),
     **dict.fromkeys(("done", "step_share", "start", "stop"), _from(0, 1)),
     "learner": is_name,
-    **dict.fromkeys(("code", "phase", "refused", "troubles", "data"), _CODE.fullmatch),
-    **dict.fromkeys(("coding", "training"), _CODE.fullmatch),
+    **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
+    **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
     "rate_factor": _from(1 / LARGEST_FACTOR, LARGEST_FACTOR),
     "momentum_power": _from(1, 2 * LARGEST_FACTOR),
+    **dict.fromkeys(("batch", "reading"), _CODE.fullmatch),
+    "accumulation": _from(1, LARGEST),
     "division": _from(1, LARGEST_FACTOR**2),
     "figures": _are_figures,
 }

@@ -31,15 +31,16 @@ EVENTS, LEAVE_S = "ATOLL_EVENTS", "ATOLL_LEAVE_S"
 RUN_ID, CURVE = "ATOLL_RUN_ID", "ATOLL_CURVE"
 """Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
 UNDER_UP = "ATOLL_UNDER_UP"
-WHOLE_LOOP = "ATOLL_WHOLE_LOOP"
-"""Set under `atoll up` if the run has no length of its own, to one of the following."""
-SLICED, UNSLICED = "sliced", "unsliced"
+SEED = "ATOLL_SEED"
+"""Set by `atoll run`: what Python, NumPy and torch are seeded with when a command starts."""
+DATA_SOURCE = "ATOLL_DATA_SOURCE"
+"""Set by the hooks of `atoll run`, for `Data.source`."""
 CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
-"""Set under `atoll up` for some sites, see `integrations/auto/own_files.py`."""
+"""Set under `atoll up` for some sites, see `jobs/own_files.py`."""
 MUST_TRAIN = "ATOLL_MUST_TRAIN"
 """Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
 WAIT_FOR_OPTIMIZER = "ATOLL_WAIT_FOR_OPTIMIZER"
-"""Set by `--wait-for-optimizer`, see `integrations/auto/no_optimizer.py`."""
+"""Set by `--wait-for-optimizer`, see `auto/no_optimizer.py`."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 
@@ -54,11 +55,15 @@ Kind = Literal[
     "warning",
     "needs",  # it was told to leave, and needs so many seconds for that
     "over",  # it has left because the run is over
-    "done",  # it has left because its loop has ended
+    "done",  # it has left because its loop has ended, and that may end the run
     "left",  # for any other reason
     "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
 ]
 LEAVING = ("over", "done", "left")
+SECOND_TRAINING = (
+    "the command started a second training after the run was over. A run trains one model once: "
+    "give each training its own run, and its own `atoll run`"
+)
 
 _has_left = threading.Event()
 _leaving_times_s: list[Callable[[], float]] = []
@@ -107,6 +112,12 @@ def refuse(why: str) -> NoReturn:
     tell("mistake", why)
     print(f"atoll: {why}", file=sys.stderr, flush=True)
     raise SystemExit(MISTAKE)  # `except Exception` must not let the script train on alone
+
+
+def refuse_second_training() -> None:
+    """End this process if the command has already seen its run end."""
+    if is_supervised() and any(each.kind == "over" for each in events_in(Path(os.environ[EVENTS]))):
+        refuse(SECOND_TRAINING)
 
 
 def events_in(path: Path) -> list[SiteEvent]:

@@ -19,8 +19,8 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
+from atoll.core.job import division_of
 from atoll.core.pace import Pace
-from atoll.core.plans import division_of
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
@@ -50,7 +50,7 @@ Count = Annotated[int, Meta(ge=1)]
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class PredictedSite:
     """A site with one learner, and its link."""
 
     name: str
@@ -118,7 +118,7 @@ class Setup:
     """The run to predict. Without `tokens` or `steps`: 20 tokens per parameter."""
 
     params: Count
-    sites: tuple[Site, ...]
+    sites: tuple[PredictedSite, ...]
     syncer: SyncerPlace = field(default_factory=SyncerPlace)
     bucket: Bucket | None = None
     tokens: Annotated[int, Meta(ge=0)] = 0
@@ -238,14 +238,14 @@ class Prediction:
         """Bytes that a learner receives per second."""
         return encoded_bytes(self.downlink, self.setup.params) / self.round_s
 
-    def fullness(self, site: Site) -> float:
+    def fullness(self, site: PredictedSite) -> float:
         """A site's link utilization in the busier direction. Above 1, the link can't keep up."""
         up_bytes_s = encoded_bytes(self.uplink_of(site), self.setup.params) / self.round_s
         return max(
             _link_s(up_bytes_s, site.up_mbit_s), _link_s(self.down_bytes_s, site.down_mbit_s)
         )
 
-    def uplink_of(self, site: Site) -> Codec:
+    def uplink_of(self, site: PredictedSite) -> Codec:
         """How this site will encode its work."""
         return codec_of(self.pace.up_coding(site.name), self.uplink)
 
@@ -256,12 +256,12 @@ class Prediction:
         fullness = max(_link_s(sent, syncer.up_mbit_s), _link_s(received, syncer.down_mbit_s))
         return fullness > max(map(self.fullness, self.setup.sites))
 
-    def round_trip_s(self, site: Site) -> float:
+    def round_trip_s(self, site: PredictedSite) -> float:
         """A message's round-trip time to the syncer."""
         bucket_ms = 0.0 if self.setup.bucket is None else self.setup.bucket.latency_ms
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
-    def join_s(self, site: Site) -> float:
+    def join_s(self, site: PredictedSite) -> float:
         """How long a late learner needs to download the model in fp32. That is the last snapshot
         and the increments since, which a merger adds up. In a bucket, nobody does.
         """
@@ -425,7 +425,7 @@ class Prediction:
     # ------------------------------------------------------------ a learner
 
     @property
-    def smallest_site(self) -> Site:
+    def smallest_site(self) -> PredictedSite:
         """The site with the fewest GPUs, where each has the most to do."""
         return min(self.setup.sites, key=lambda site: site.num_processes)
 
@@ -439,7 +439,7 @@ class Prediction:
         of_site = {what: num * size for what, size in needs._asdict().items()}
         return of_site | {"device": needs.device}
 
-    def coding_s(self, site: Site) -> float:
+    def coding_s(self, site: PredictedSite) -> float:
         """How long each process of a site needs to encode and decode its share in a round."""
         return (costs.LEARNER_S - costs.FIRST_PROCESS_S) * self.setup.params / site.num_processes
 
@@ -455,7 +455,7 @@ class Prediction:
 
     # ------------------------------------------------------------ the whole run
 
-    def goodput_of(self, site: Site) -> float:
+    def goodput_of(self, site: PredictedSite) -> float:
         """The share of a site's time in steps that are merged. An interruption costs the downtime,
         the time to download the model, and half a round of lost work.
         """
@@ -594,7 +594,7 @@ def job_of(setup: Setup) -> TrainingJob:
     )
 
 
-def _island_of(site: Site, run: Prediction) -> Island:
+def _island_of(site: PredictedSite, run: Prediction) -> Island:
     link = Link(
         delay_s=run.round_trip_s(site) / 2,
         up_bytes_s=site.up_mbit_s * MEGABIT_BYTES,

@@ -1,8 +1,8 @@
 """Reads run files, checks them, and compares them.
 
-A run file has the tables [run], [protocol], [merge], [outer] and [service], which become the
-`SyncerSettings`. It says nothing about training: that is up to each site's command. The tables that
-say where the run takes place are in `sites.py`.
+A run file has the tables [run], [job], [protocol], [merge], [outer] and [service], which become the
+`SyncerSettings`. How to train is up to each site's command. The tables that say where the run takes
+place are in `sites.py`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 import tomli_w
 
 from atoll.core.settings import (
+    JobSettings,
     ProtocolSettings,
     RunSettings,
     SettingsError,
@@ -31,6 +32,7 @@ from atoll.tensors.settings import MergeSettings, OuterSettings
 
 SYNCER_TABLES: Mapping[str, type[Any]] = {
     "run": RunSettings,
+    "job": JobSettings,
     "protocol": ProtocolSettings,
     "merge": MergeSettings,
     "outer": OuterSettings,
@@ -116,6 +118,7 @@ def to_plain(settings: SyncerSettings) -> dict[str, Any]:
     return {
         **{key: getattr(settings, key) for key in TOP_LEVEL_KEYS},
         "run": table_of(settings.run),
+        "job": table_of(settings.job),
         "protocol": table_of(settings.protocol),
         "merge": merge,
         "outer": {key: outer[key] for key in names_for_users(OuterSettings)},

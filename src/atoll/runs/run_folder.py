@@ -274,8 +274,8 @@ class RunFolder:
         """Continue the run in this folder. Raises SettingsError if the settings have changed.
 
         Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
-        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE` and [service] may change too, but the
-        syncer keeps its addresses because they are in the invites.
+        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE`, [job] and [service] may change too, but
+        the syncer keeps its addresses because they are in the invites.
         """
         if self.invite.exists():
             invite_at(self.invite)  # raises if another version of Atoll created this run
@@ -285,7 +285,7 @@ class RunFolder:
         asked = asked.with_table(
             "service", host=old_service.host, port=old_service.port, standby=old_service.standby
         )
-        fixed = [key for key in SYNCER_KEYS if key != "service"]
+        fixed = [key for key in SYNCER_KEYS if key not in ("job", "service")]
         is_longer = asked.run.unit == old.unit and asked.run.budget > old.budget
         changes = [
             change

@@ -162,7 +162,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             if key in table:
                 name = table["name"]
                 raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
-        site = _table(table, prediction.Site, f"site {table['name']}", launch)
+        site = _table(table, prediction.PredictedSite, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
         for own_name in names_of(site.name, site.count):
@@ -205,7 +205,7 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in table.items() if key in _keys(kind)}
 
     sites = [
-        only(table, prediction.Site) | {"name": name}
+        only(table, prediction.PredictedSite) | {"name": name}
         for table in tables
         for name in names_of(table["name"], table.get("count", 1))
     ]

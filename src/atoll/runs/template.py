@@ -46,8 +46,8 @@ TEXT = """\
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the sites. Once the run has started, you can
-# still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share and
-# [service] (except host, port and standby). Changes take effect when you restart the syncer.
+# still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share, [job]
+# and [service] (except host, port and standby). Changes take effect when you restart the syncer.
 
 # To have `atoll up {run}` start everything, add a [[site]] table for each site (docs/up.md).
 
@@ -57,10 +57,11 @@ recipe = "{recipe}"
 [run]
 run = "{run}"
 # The run's length, as budget_tokens or budget_steps. It counts the work of all sites.
-# With 0, the length comes from the config of a Trainer, Lightning or torchtitan.
+# With 0, the run is as long as the sites' training would be on one machine.
 {budget}
-# If sites have different kinds of data, each counts by its share, whatever the site's speed. Atoll
-# notices that by itself, but "alike" or "unlike" is safer if you know.
+# With "own", each site has its own data, and their epochs add up. If they have different kinds of
+# data, each counts by its share, whatever the site's speed. Atoll notices that by itself, but
+# "alike" or "unlike" in place of "own" is safer if you know.
 # data = "auto"
 
 [protocol]

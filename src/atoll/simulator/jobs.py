@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 
 from atoll.core.effects import Effect, Merge
 from atoll.core.events import Arrived, StopAsked
+from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
 from atoll.core.pace import Pace
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
 from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.simulator.network import Island, Link
@@ -60,9 +61,10 @@ class Trainers(Payload):
         self.merged_steps: Counter[tuple[str, int]] = Counter()
         """By site and fragment."""
 
-    def plan(self, learner: str) -> SitePlan:
+    def plan(self, learner: str) -> Plan:
         """See `Payload`."""
-        return SitePlan(self._job.steps, data="same", step_size=self._job.step_tokens[learner])
+        job = Job(Data(self._job.step_tokens[learner], digest="same"), steps=self._job.steps)
+        return Plan.of(job)
 
     def training(self, learner: str) -> str:
         """See `Payload`."""
@@ -155,7 +157,7 @@ class PlayedJob:
         world.run_until(has_seen_enough, math.inf)
         if state.phase in (INITIAL, TRAINING):
             tokens_s = sum(self._tokens_s(island) for island in self._counting())
-            self.skipped_s = max(0.0, state.length(world.run) - state.progress) / tokens_s
+            self.skipped_s = max(0.0, state.length.total(world.run) - state.progress) / tokens_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
         world.run_until(lambda: self._is_over() or world.counts.events > 2 * MOST_EVENTS, math.inf)
         return self

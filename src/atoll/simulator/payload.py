@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import Cut
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
 
 
@@ -18,7 +18,7 @@ class Payload:
         self.cosines: tuple[tuple[str, float], ...] = ()
         """How the work in the last merge agreed."""
 
-    def plan(self, learner: str) -> SitePlan | None:
+    def plan(self, learner: str) -> Plan | None:
         """What the learner's config says, if it has one."""
         return None
 

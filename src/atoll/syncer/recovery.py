@@ -6,10 +6,14 @@ import logging
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from atoll.core import events as ev
+from atoll.core.plans import plan_of_0_5
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.state import Fragment
+from atoll.core.syncer.length import Length, WholeLoops
+from atoll.core.syncer.state import Fragment, SyncerState
 from atoll.merger import machine
 from atoll.protocol.records import unpack
 from atoll.store.log.entries import Chosen, Decided, NewVersion
@@ -89,9 +93,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     if snapshot is None:
         core = SyncerCore(parameters.settings.protocol, settings, recovered.end.epoch)
     else:
-        core = SyncerCore.restore(
-            parameters.settings.protocol, settings, unpack("SyncerState", snapshot.core)
-        )
+        core = SyncerCore.restore(parameters.settings.protocol, settings, state_in(snapshot.core))
         context.control.resume_clock(core.state.now_s)  # its time must not run backwards
     run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
@@ -100,6 +102,45 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
         elif isinstance(fact, NewVersion):
             run.handle(ev.MergeRecovered(fact.merge, fact.stored.digest))
     return run
+
+
+class _LengthIn05(msgspec.Struct):
+    """Until Atoll 0.5, these were fields of the state itself. Today's state has `length`."""
+
+    length: Any = None
+    plans: dict[str, dict[str, Any]] = {}
+    planned_steps: int = 0
+    step_size: int = 0
+    config_step_size: int = 1
+    extra: int = 0
+    loops_end_themselves: bool = False
+    loops: WholeLoops = msgspec.field(default_factory=WholeLoops)
+
+
+def state_in(snapshot: bytes) -> SyncerState:
+    """The core's state in a snapshot of this version, or of an earlier one."""
+    state: SyncerState = unpack("SyncerState", snapshot)
+    old = msgspec.msgpack.decode(snapshot, type=_LengthIn05)
+    if old.length is not None:
+        return state
+    plans = {name: plan_of_0_5(plan) for name, plan in old.plans.items()}
+    state.length = Length(
+        plans,
+        founders=sorted(state.processes.keys() - state.guests.keys()),
+        data="as_in_0_5",
+        step_size=old.step_size,
+        config_step_size=old.config_step_size,
+        planned=old.planned_steps,
+        adds_up=len({plan.job.data.digest for plan in plans.values() if plan.job.epochs}) > 1,
+        extra=old.extra,
+        has_whole_loops=old.loops_end_themselves,
+        loops=old.loops,
+    )
+    for name, site in state.sites.items():
+        site.plan = plans.get(name)
+    for name, member in state.roster.members.items():
+        member.plan = plans.get(name)
+    return state
 
 
 def _in_todays_terms(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

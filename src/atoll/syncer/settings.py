@@ -16,6 +16,7 @@ import msgspec
 from atoll.core.scaling import NEW_GAME, NOT_NEW
 from atoll.core.settings import (
     INTERNAL,
+    JobSettings,
     ProtocolSettings,
     RunSettings,
     SettingsError,
@@ -130,6 +131,7 @@ class SyncerSettings:
     merge: MergeSettings = field(default_factory=MergeSettings)
     """For the settings in `auto_keys`, this holds the values for a new model."""
     service: ServiceSettings = field(default_factory=ServiceSettings)
+    job: JobSettings = field(default_factory=JobSettings)
     uplink: Codec = "bf16"
     """How sites encode what they send: `fp32`, `bf16`, `int8`, `int4` or `int2`. With `int4` in
     both directions, a run takes fewer bits by itself where they help."""
@@ -220,13 +222,15 @@ class SyncerSettings:
             "done_before": run.done_before,
             "is_factor_fixed": run.rate_factor != AUTO,
             "divide_batch": run.divide_batch,
+            "has_length": run.budget > 0,
+            "job": msgspec.to_builtins(self.job),
             "dataset_items": run.shared_items,
             "is_unlike": run.likeness == "unlike",
         }
 
 
 def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
-    """Build settings from top-level keys and the tables run, protocol, merge, outer and service.
+    """Build settings from top-level keys and the tables of a run file.
 
     This also chooses defaults that depend on other settings: how often to merge at the beginning,
     and the outer optimizer for the merge rule. The rule itself depends on version 0
@@ -253,6 +257,7 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         protocol=protocol,
         merge=_with_outer(_build(MergeSettings, merge), outer, protocol),
         service=service,
+        job=_build(JobSettings, plain.get("job", {})),
         uplink=cast(Codec, plain.get("uplink", usual["uplink"])),
         seed=plain.get("seed", 0),
         auto_keys=auto_keys,

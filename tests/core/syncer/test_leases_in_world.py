@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from atoll.core.plans import SitePlan
+from atoll.core.job import Data, Job
+from atoll.core.plans import Plan
 from atoll.core.syncer.leases import Lease, LeaseBook
 from atoll.simulator.learner_node import ITEMS_PER_STEP
 from atoll.simulator.payload import Payload
@@ -145,8 +146,9 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
 class Trainers(Payload):
     """c has another data set of the same size."""
 
-    def plan(self, learner: str) -> SitePlan:
-        return SitePlan(rows=ITEMS, data="other" if learner == "c" else "same", step_rows=5)
+    def plan(self, learner: str) -> Plan:
+        digest = "other" if learner == "c" else "same"
+        return Plan.of(Job(Data(5, num_rows=ITEMS, order="shuffled", digest=digest)))
 
 
 def test_first_trainers_data_is_shared_without_a_setting_and_after_a_restart() -> None:

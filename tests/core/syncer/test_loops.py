@@ -11,15 +11,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.core import events as ev
-from atoll.core.plans import ALL_FINISHED, SitePlan
+from atoll.core.job import Data, Job
+from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.scaling import NO_LIMIT, RATE
+from atoll.core.syncer.length import ALL_FINISHED
 from atoll.core.syncer.loops import IS_LATE, _slices_for
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
 NUM_STEPS = 100
-PLAN = SitePlan(NUM_STEPS, data="same", step_size=32, ends_itself=True, batch_rows=32, least_rows=2)
+
+
+def loop(rows: int = 32, digest: str = "same", **facts: Any) -> Plan:
+    data = Data(rows, order="shuffled", digest=digest)
+    return Plan.of(Job(data, **{"steps": NUM_STEPS, "ends_itself": True} | facts))
+
+
+PLAN = loop()
 
 
 class Scripts(Payload):
@@ -36,7 +45,7 @@ class Scripts(Payload):
     def rows_of(self, name: str) -> int:
         return len(self.run[name].core.state.run.part.of(range(32), 2))
 
-    def plan(self, learner: str) -> SitePlan:
+    def plan(self, learner: str) -> Plan:
         return self.plans[learner]
 
     def figures(self, learner: str) -> dict[str, float]:
@@ -117,7 +126,7 @@ def test_only_a_longer_loop_reopens_the_run() -> None:
     run = scripts.run.go(10)
     run["b"].revive()
     assert run.go(10).syncer.state.phase == ENDED
-    scripts.plans = dict.fromkeys("ab", replace(PLAN, steps=2 * NUM_STEPS))
+    scripts.plans = dict.fromkeys("ab", loop(steps=2 * NUM_STEPS))
     for name in "ab":
         run[name].revive()
     assert run.go(10).syncer.state.phase != ENDED and scripts.rows_of("a") == 16
@@ -160,13 +169,14 @@ def test_short_run_ends_without_a_site_that_never_comes() -> None:
 @pytest.mark.parametrize(
     ("other", "run", "rows"),
     [
-        (replace(PLAN, data="other"), {}, 32),
-        (replace(PLAN, data=""), {"data": "alike"}, 16),
+        (loop(digest="other"), {}, 32),
+        (loop(digest=""), {"data": "alike"}, 16),
+        (loop(digest="other"), {"data": "same"}, 16),
         (PLAN, {"data": "unlike"}, 32),
-        (replace(PLAN, batch_rows=0), {}, 32),
+        (loop(least_rows=32), {}, 32),
     ],
 )
-def test_only_the_same_data_is_sliced(other: SitePlan, run: dict[str, str], rows: int) -> None:
+def test_only_the_same_data_is_sliced(other: Plan, run: dict[str, str], rows: int) -> None:
     scripts = Scripts(1, 1, **run)
     scripts.plans["b"] = other
     scripts.run.go(10)
@@ -179,7 +189,7 @@ def test_only_the_same_data_is_sliced(other: SitePlan, run: dict[str, str], rows
 @pytest.mark.parametrize("steps", [0, 10])
 def test_run_does_not_end_at_an_estimate_of_its_length(steps: int) -> None:
     scripts = Scripts(1, 1)
-    scripts.plans = dict.fromkeys("ab", replace(PLAN, steps=steps))
+    scripts.plans = dict.fromkeys("ab", loop(steps=steps))
     status = scripts.run.go(30).syncer.status()
     assert status["share_trained"] == status["share_done"] == (1 if steps else 0)
     scripts.finish()
@@ -192,7 +202,7 @@ def test_slices_cover_a_batch_once_unless_it_is_too_small(
     costs_s: list[float], batch_rows: int, has_batch_norm: bool
 ) -> None:
     least = 8 if has_batch_norm and batch_rows >= 16 else 2
-    plan = replace(PLAN, batch_rows=batch_rows, least_rows=least)
+    plan = loop(batch_rows, least_rows=least)
     parts = [part.of(range(batch_rows), least) for part in _slices_for(costs_s, [plan])]
     assert min(map(len, parts)) >= least
     assert batch_rows % 2 or not any(len(rows) % 2 for rows in parts)

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from atoll.core import events as ev
-from atoll.core.plans import SitePlan, division_of
+from atoll.core.job import Data, Job
+from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, REWARDS, UNCHECKED
 from atoll.core.settings import SettingsError
 from atoll.simulator.payload import Payload
@@ -19,10 +20,10 @@ class Loops(Payload):
     def __init__(self) -> None:
         super().__init__()
         self.kinds: dict[str, str] = {}
-        self.plans: dict[str, SitePlan] = {}
+        self.plans: dict[str, Plan] = {}
         self.batches: dict[str, int] = {}
 
-    def plan(self, learner: str) -> SitePlan | None:
+    def plan(self, learner: str) -> Plan | None:
         return self.plans.get(learner)
 
     def training(self, learner: str) -> str:
@@ -93,8 +94,8 @@ def test_divided_batch_has_a_lower_factor_and_the_configs_length(
     accumulation: int, together: tuple[float, float], alone: float
 ) -> None:
     run, loops = started(1, 1, 1, 1, budget_tokens=0)
-    b = division_of(accumulation, 4)
-    plan = SitePlan(1000 * b, data="same", step_size=accumulation // b, division=b)
+    plan = Plan.of(Job(Data(1, digest="same"), accumulation, steps=1000), num_sites=4)
+    b = plan.assignment.division
     loops.plans = dict.fromkeys("abcd", plan)
     assert run.go(10)["a"].core.state.run.scaling[:2] == together
     assert run["a"].core.state.run.budget == 1000
@@ -108,7 +109,7 @@ def test_divided_batch_has_a_lower_factor_and_the_configs_length(
 
 def test_sgd_divides_its_factor_by_the_whole_division() -> None:
     run, loops = started(1, 1, 1, 1)
-    loops.plans = dict.fromkeys("abcd", SitePlan(step_size=2, division=4, is_sgd=True))
+    loops.plans = dict.fromkeys("abcd", Plan.of(Job(Data(2), 4, optimizer="sgd"), num_sites=4))
     assert factor(run.go(5)) == 0.7
 
 

@@ -12,7 +12,8 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.plans import SitePlan
+from atoll.core.job import Data, Job
+from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings, SettingsError
 from atoll.simulator.payload import Payload
 from pair import Run, sail
@@ -28,12 +29,12 @@ class Loops(Payload):
         super().__init__()
         self.moved: dict[str, float] = {}
         self.batches: dict[str, int] = {}
-        self.plans: dict[str, SitePlan] = {}
+        self.plans: dict[str, Plan] = {}
         self.loss: Callable[[str], float] | None = None
         self.cosine: float | None = None
         self.subtracted: set[float] = set()
 
-    def plan(self, learner: str) -> SitePlan | None:
+    def plan(self, learner: str) -> Plan | None:
         return self.plans.get(learner)
 
     def step(self, learner: str) -> int:
@@ -54,6 +55,11 @@ class Loops(Payload):
         if self.cosine is not None and len(names) > 1:
             self.cosines = tuple((name, self.cosine) for name in names)
         return super().merge(order, contributions)
+
+
+def reading(digest: str, num_rows: int = 0, epochs: float = 0) -> Plan:
+    """The plan of a site whose command names this data. A step reads one row."""
+    return Plan.of(Job(Data(0, num_rows, num_rows, digest=digest, source=digest), epochs=epochs))
 
 
 def started(*paces_s: float, M: int = 0, **run: Any) -> tuple[Run, Loops]:
@@ -107,7 +113,7 @@ def test_site_that_misses_rounds_keeps_its_share() -> None:
 def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
     for given, ratio in (({}, 3), ({"b": 2.0}, 0.5)):
         run, loops = started(1, 2, shares=given, **UNLIKE)
-        loops.plans = {"a": SitePlan(rows=900, data="x"), "b": SitePlan(rows=300, data="y")}
+        loops.plans = {"a": reading("x", 900), "b": reading("y", 300)}
         run.go(900)
         assert loops.moved["a"] / loops.moved["b"] == pytest.approx(ratio, rel=0.1)
 
@@ -115,7 +121,7 @@ def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
 @pytest.mark.slow
 def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -> None:
     run, loops = started(1, 1, 1, **UNLIKE)
-    loops.plans = {name: SitePlan(rows=9, data="cats" if name < "c" else "dogs") for name in "abc"}
+    loops.plans = {name: reading("cats" if name < "c" else "dogs", 9) for name in "abc"}
     run.go(200)
     run["a"].kill()
     run.go(200)
@@ -127,7 +133,7 @@ def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -
 def test_guest_has_no_share_whatever_it_claims() -> None:
     run, loops = started(1, 2, 0.5, **UNLIKE)
     run["c"].island, run["c"].boast = replace(run["c"].island, is_guest=True), 50
-    loops.plans["c"] = SitePlan(rows=10**12, data="all")
+    loops.plans["c"] = reading("all", 10**12)
     orders: list[Any] = []
     run.world.recorders.append(lambda *each: orders.extend(each[-1]))
     run.go(100)
@@ -147,7 +153,7 @@ def test_guest_has_no_share_whatever_it_claims() -> None:
 @pytest.mark.slow
 def test_run_is_as_long_as_its_slowest_data_needs() -> None:
     run, loops = started(1, 6, **UNLIKE, budget_tokens=0)
-    loops.plans = {name: SitePlan(150, 3.0, 50, name) for name in "ab"}
+    loops.plans = {name: reading(name, 50, epochs=3) for name in "ab"}
     seen = ended(run)["seen"]
     assert seen["b"]["passes"] == pytest.approx(3, rel=0.1)
     assert seen["a"]["counted"] == pytest.approx(150, rel=0.1) and seen["a"]["steps"] > 300
@@ -193,7 +199,7 @@ def test_high_loss_gives_more_say_up_to_a_limit(run_file: dict[str, Any], ratio:
 def own_data_in_epochs() -> tuple[Run, Loops]:
     """b has three times the data, and is twice as slow."""
     run, loops = started(1, 2, budget_tokens=0)
-    loops.plans = {"a": SitePlan(90, 3.0, 30, "x"), "b": SitePlan(270, 3.0, 90, "y")}
+    loops.plans = {"a": reading("x", 30, epochs=3), "b": reading("y", 90, epochs=3)}
     return run, loops
 
 
@@ -246,7 +252,7 @@ def test_restarts_of_the_syncer_let_nobody_run_ahead() -> None:
 def test_new_site_only_replaces_one_with_the_same_data() -> None:
     for data, missing in (("dogs", []), ("fish", ["b"])):
         run, loops = started(1, 1, 1, M=2, **UNLIKE)
-        loops.plans = {"b": SitePlan(data="dogs"), "c": SitePlan(data=data)}
+        loops.plans = {"b": reading("dogs"), "c": reading(data)}
         joins_late(run, "c", 300)
         run.go(50)["b"].kill()
         assert [*run.go(300).syncer.state.missing] == missing
@@ -278,13 +284,15 @@ def test_site_that_never_comes_only_delays_the_run() -> None:
 
 
 @pytest.mark.slow
-def test_run_grows_so_that_a_late_site_gets_its_share() -> None:
-    run, loops = started(1, 1, **STEPS)
+@pytest.mark.parametrize("declared", ["setting", "command", ""])
+def test_run_grows_so_that_a_late_site_with_declared_data_gets_its_share(declared: str) -> None:
+    run, loops = started(1, 1, **STEPS, data="own" if declared == "setting" else "auto")
     loops.cosine = -0.3
+    loops.plans = {name: reading(name) for name in "ab"} if declared == "command" else {}
     joins_late(run, "b", 300)
     status = ended(run)
-    assert status["budget_steps"] == pytest.approx(900, rel=0.05)
-    assert status["seen"]["b"]["counted"] == pytest.approx(300, rel=0.1)
+    assert status["budget_steps"] == pytest.approx(900 if declared else 600, rel=0.05)
+    assert status["seen"]["b"]["counted"] == pytest.approx(300 if declared else 150, rel=0.1)
 
 
 # ---------------------------------------------------------------- alike or not
@@ -321,7 +329,7 @@ def test_noise_lag_and_learning_by_heart_are_no_signs() -> None:
 
 @pytest.mark.slow
 def test_fingerprints_leases_and_the_run_file_overrule_the_signs() -> None:
-    assert not is_found_unlike(far_apart, plans=dict.fromkeys("ab", SitePlan(data="same")))
+    assert not is_found_unlike(far_apart, plans=dict.fromkeys("ab", reading("same")))
     assert not is_found_unlike(far_apart, run={"dataset_items": 500, "lease_items": 50})
     assert not is_found_unlike(far_apart, run={"data": "alike"})
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from torch.utils.data import DataLoader, Subset
 
-from atoll.integrations.trainers import fingerprint
+from atoll.jobs.loaders import data_of, fingerprint
 
 
 @dataclass
@@ -25,4 +28,15 @@ def test_halves_of_a_data_set_differ(row: Callable[[int], object]) -> None:
 
 
 def test_rows_of_an_unknown_type_have_no_fingerprint() -> None:
-    assert fingerprint([{"label": 0, "row": SimpleNamespace(ids=[1])}] * 50) == (50, "")
+    assert fingerprint([{"label": 0, "row": SimpleNamespace(ids=[1])}] * 50) == (50, "", True)
+
+
+def test_rows_that_differ_between_two_reads_are_no_evidence() -> None:
+    class Augmented(list[int]):
+        def __getitem__(self, index: Any) -> Any:
+            return index + secrets.randbits(30)
+
+    rows: Any = Augmented(range(50))
+    here, there, fewer = (data_of(DataLoader(each)) for each in (rows, rows, Subset(rows, [0])))
+    assert here.digest != there.digest and not here.differs_from(there)
+    assert here.differs_from(fewer)

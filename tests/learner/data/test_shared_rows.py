@@ -16,8 +16,6 @@ from torch.utils import data
 from torch.utils.data import DataLoader
 
 import atoll
-from atoll.core.plans import SitePlan
-from atoll.integrations.shared_rows import divide_rows, restore_sampler, step_rows_of
 from learner.test_learner import SOON, tiny
 from syncer.client import operators_invite, serving, settings_of
 
@@ -31,9 +29,10 @@ def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
 
     def train(name: str, num_steps: int) -> list[int]:
         loader, seen = DataLoader(ROWS, 4, shuffle=True), []
-        plan = SitePlan(100, 1.0, len(ROWS), "rows", step_rows=step_rows_of(loader, 1))
-        with atoll.join(tiny(), invite=invite, name=name, options=SOON, plan=plan) as learner:
-            assert divide_rows(loader, learner, batches_per_step=4)
+        site = atoll.Site(invite, name, SOON)
+        site.assign(atoll.Job(atoll.data_of(loader), epochs=1))
+        with site.join(tiny()) as learner:
+            site.share(loader)
             both.wait()
             for _, batch in zip(range(num_steps), chain(*repeat(loader, 2)), strict=False):
                 seen += batch.tolist()
@@ -41,7 +40,6 @@ def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
                 learner.step(tokens=4)
             repeated.append(learner.repeated_items)  # only if the machine is very busy
             both.wait()  # a site that leaves gives back what isn't merged
-        restore_sampler(loader)
         assert sorted(torch.cat([*loader]).tolist()) == ROWS
         return seen
 
@@ -54,16 +52,16 @@ def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "step_rows"),
+    ("options", "order"),
     [
-        ({"shuffle": True}, 8),
-        ({"sampler": data.DistributedSampler(ROWS, 2, 0)}, 16),
-        ({}, 0),
-        ({"sampler": data.DistributedSampler(ROWS, 2, 0, shuffle=False)}, 0),
-        ({"sampler": data.RandomSampler(ROWS, replacement=True)}, 0),
-        ({"sampler": data.RandomSampler(ROWS, num_samples=100)}, 0),
-        ({"sampler": data.WeightedRandomSampler([1.0] * 400, 400)}, 0),
+        ({"shuffle": True}, "shuffled"),
+        ({"sampler": data.DistributedSampler(ROWS, 2, 0)}, "shuffled"),
+        ({}, "sampled"),
+        ({"sampler": data.DistributedSampler(ROWS, 2, 0, shuffle=False)}, "sampled"),
+        ({"sampler": data.RandomSampler(ROWS, replacement=True)}, "sampled"),
+        ({"sampler": data.RandomSampler(ROWS, num_samples=100)}, "sampled"),
+        ({"sampler": data.WeightedRandomSampler([1.0] * 400, 400)}, "sampled"),
     ],
 )
-def test_only_a_plain_shuffle_is_replaced(options: dict[str, Any], step_rows: int) -> None:
-    assert step_rows_of(DataLoader(ROWS, 4, **options), batches_per_step=2) == step_rows
+def test_only_a_plain_shuffle_is_replaced(options: dict[str, Any], order: str) -> None:
+    assert atoll.data_of(DataLoader(ROWS, 4, **options)).order == order

@@ -20,7 +20,7 @@ from atoll.core.effects import Merge
 from atoll.launch.sent_model import tile_values
 from atoll.merger import MergerFailed
 from atoll.merger.merger import Merger
-from atoll.merger.orders import NOT_FINITE, Assignment, Ingredient, MergeOrder, UploadId
+from atoll.merger.orders import NOT_FINITE, Ingredient, MergeOrder, MergerSetup, UploadId
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import ANY, Body
@@ -66,8 +66,8 @@ class Run:
         self, rule: Rule = "mean", num_mergers: int = 2, state_bytes: int = ANY, scratch: str = ""
     ) -> None:
         self.settings = MergeSettings(rule, OuterSettings(0.7, 0.9, ramp_merges=0), "int4")
-        self.assignments = [
-            Assignment(LAYOUT.to_dict(), "int8", n, num_mergers, "", scratch, state_bytes, 1 + n)
+        self.setups = [
+            MergerSetup(LAYOUT.to_dict(), "int8", n, num_mergers, "", scratch, state_bytes, 1 + n)
             for n in range(num_mergers)
         ]
         self.blobs, self.numbers, self.mergers = MemoryBlobs(), count(1), list[Merger]()
@@ -82,7 +82,7 @@ class Run:
 
     def restart(self) -> None:
         self.close()
-        self.mergers = [Merger(each, self.blobs) for each in self.assignments]
+        self.mergers = [Merger(each, self.blobs) for each in self.setups]
 
     def close(self) -> None:
         for merger in self.mergers:

@@ -21,7 +21,7 @@ from atoll.core.events import NEVER, Boundary, LinkMeasured
 from atoll.core.ids import USUAL, Coding, CutId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import RunProgress
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 
 APART = "apart"
 JOINING = "joining"
@@ -164,7 +164,7 @@ class LearnerState:
     busy: str = ""
     troubles: list[str] = field(default_factory=list)
     """This learner's own problems, as codes from `syncer/causes.py`."""
-    plan: SitePlan | None = None
+    plan: Plan | None = None
     training: str = ""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""

@@ -28,6 +28,7 @@ this round from a's side.
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
     scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
+    length.py    how long the run is
     leases.py    who trains on what     with loops.py (slices, for loops that we don't know)
     news.py      what learners are told
 
@@ -317,7 +318,7 @@ class SyncerCore:
         """Grant leases until the learner has its reserve. It hears of each once that is on disk."""
         state, said, life = self.state, member.said, member.incarnation
         state.leases.begin(life, said.lease, said.step)
-        if state.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
+        if state.phase in (FINISHING, ENDED) or not state.has_leases_for(member, self.run):
             return
         reserve = [lease for lease in state.leases.held_by(life) if not lease.is_begun]
         for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):

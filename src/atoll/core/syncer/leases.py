@@ -33,7 +33,8 @@ from dataclasses import dataclass, field
 
 from atoll.core.events import NEVER
 from atoll.core.messages import Granted
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
+from atoll.core.settings import RunSettings
 
 MOST_AHEAD = 32
 """The most leases that a site may hold in reserve."""
@@ -77,11 +78,14 @@ class LeaseBook:
     repeats: int = 0
     """The rows in blocks that were returned after a site had begun them."""
 
-    def is_for(self, plan: SitePlan | None) -> bool:
+    def is_for(self, plan: Plan | None, run: RunSettings) -> bool:
         """Whether a site can read these leases. For a run file's data, it checks the size."""
         if not self.data:
             return self.items > 0
-        return plan is not None and plan.step_rows > 0 and plan.data == self.data
+        if plan is None or plan.assignment.reading != "leased":
+            return False
+        data = plan.job.data
+        return data.num_rows == self.items and (data.digest == self.data or run.data == "same")
 
     @property
     def turn(self) -> int:

@@ -26,13 +26,15 @@ from collections.abc import Sequence
 
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
-from atoll.core.plans import BatchSlice, SitePlan
+from atoll.core.job import BatchSlice
+from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.journal import Journal
+from atoll.core.syncer.length import FIRST, LATE, ON_TIME
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import FIRST, LATE, ON_TIME, SyncerState
+from atoll.core.syncer.state import SyncerState
 
 FEWEST_STEPS, TIMED_STEPS = 3, 12
 """Slices follow the mean time of at least so many steps: at each site, and at the fastest."""
@@ -50,7 +52,7 @@ IS_LATE = (
 
 def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) -> None:
     """A new process has joined. If it has a whole loop, note whether the run will wait for that."""
-    loops, name = state.loops, member.name
+    loops, name = state.length.loops, member.name
     if name not in [other.name for other in _members(state)]:
         return
     others = [other for other in _members(state) if other is not member]
@@ -68,12 +70,12 @@ def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) ->
 def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
     """Whether no loop is left that the run has to wait for."""
     running = [member.name for member in _training(state, run.max_away_s)]
-    return {*running} <= {*state.loops.late} and not _num_expected(state, settings, run)
+    return {*running} <= {*state.length.loops.late} and not _num_expected(state, settings, run)
 
 
 def rate_limit(state: SyncerState, member: Member) -> float:
     """The highest rate that a site's schedule may have."""
-    loops = state.loops
+    loops = state.length.loops
     if member.name not in loops.late:
         return NO_LIMIT
     training = [other for other in _members(state) if other.state != AWAY]
@@ -88,18 +90,18 @@ def rate_limit(state: SyncerState, member: Member) -> float:
 
 def warning_for(state: SyncerState, name: str) -> str:
     """What to say about a site that is late."""
-    return IS_LATE.format(name) if name in state.loops.late else ""
+    return IS_LATE.format(name) if name in state.length.loops.late else ""
 
 
 def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
     """When a run whose loops have ended stops waiting for sites that haven't come."""
-    until_s = state.loops.began_s + run.max_away_s
+    until_s = state.length.loops.began_s + run.max_away_s
     return until_s if state.has_site_finished and until_s > state.now_s else NEVER
 
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
     """Work out the slices again, and tell everybody if they have changed."""
-    loops = state.loops
+    loops = state.length.loops
     # A site that is only cut off for a moment goes on with its slice.
     members = _training(state, settings.silence_s)
     if loops.finished or not members:
@@ -134,7 +136,8 @@ def note_step(member: Member) -> None:
 
 def _members(state: SyncerState) -> list[Member]:
     """The trusted sites that go through a whole loop."""
-    return [member for member in state.trusted() if member.plan and member.plan.ends_itself]
+    members = state.trusted() if state.length.has_whole_loops else []
+    return [member for member in members if member.plan and member.plan.assignment.ends_itself]
 
 
 def _training(state: SyncerState, patience_s: float) -> list[Member]:
@@ -148,7 +151,7 @@ def _training(state: SyncerState, patience_s: float) -> list[Member]:
 
 def _is_start(state: SyncerState, run: RunSettings) -> bool:
     """Whether a site that comes now for the first time is on time."""
-    loops = state.loops
+    loops = state.length.loops
     steps = [
         member.step
         for member in _members(state)
@@ -163,15 +166,16 @@ def _num_expected(state: SyncerState, settings: ProtocolSettings, run: RunSettin
     if not _is_start(state, run):
         return 0
     given_up = [name for name, missing in state.missing.items() if missing.is_done]
-    return max(0, settings.M - len({*state.loops.on_time, *given_up}))
+    return max(0, settings.M - len({*state.length.loops.on_time, *given_up}))
 
 
-def _can_slice(plans: Sequence[SitePlan], run: RunSettings) -> bool:
-    if not all(plan.batch_rows for plan in plans):
+def _can_slice(plans: Sequence[Plan], run: RunSettings) -> bool:
+    if not all(plan.assignment.batch == "sliced" for plan in plans):
         return False
     if run.likeness != "auto":
         return run.likeness == "alike"
-    return all(plan.data and plan.data == plans[0].data for plan in plans)
+    digests = [plan.job.data.digest for plan in plans]
+    return all(digest and digest == digests[0] for digest in digests)
 
 
 def _cost_s(state: SyncerState, member: Member) -> float:
@@ -180,23 +184,23 @@ def _cost_s(state: SyncerState, member: Member) -> float:
     if num_steps < FEWEST_STEPS or member.stepped_s <= member.timed_s:
         return 0.0
     step_s = (member.stepped_s - member.timed_s) / num_steps
-    loop_steps = member.plan.steps if member.plan else 0  # it differs with the batch
-    return max(1, loop_steps) * step_s / state.loops.slice_of(member.name).size
+    loop_steps = member.plan.assignment.steps if member.plan else 0  # it differs with the batch
+    return max(1, loop_steps) * step_s / state.length.loops.slice_of(member.name).size
 
 
 def _longest_s(slices: Sequence[BatchSlice], costs_s: Sequence[float]) -> float:
     return max(part.size * cost_s for part, cost_s in zip(slices, costs_s, strict=True))
 
 
-def _slices_for(costs_s: Sequence[float], plans: Sequence[SitePlan]) -> list[BatchSlice]:
+def _slices_for(costs_s: Sequence[float], plans: Sequence[Plan]) -> list[BatchSlice]:
     """Deal out a batch in pairs of rows, each to the site that would be done first.
 
     If the batch is too small for all sites, their slices overlap, and add up to more.
     """
     if not costs_s:
         return []
-    num_pairs = min(plan.batch_rows for plan in plans) // 2
-    fewest = min(num_pairs, math.ceil(max(plan.least_rows for plan in plans) / 2))
+    num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
+    fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))
     # Pairs that are certain to go to a site are dealt at once, because batches may be large.
     num_spare = max(0, num_pairs - fewest * len(costs_s))
     speed = math.fsum(1 / cost_s for cost_s in costs_s)

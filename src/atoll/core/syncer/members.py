@@ -26,11 +26,13 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.plans import NO_LENGTH, NO_LENGTH_YET, SitePlan, difference
+from atoll.core.job import Job
+from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.syncer import loops, progress, scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.leases import lease_size
+from atoll.core.syncer.length import NO_LENGTH, NO_LENGTH_YET, Situation
 from atoll.core.syncer.news import refusal_for
 from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LEFT, Member
@@ -38,6 +40,7 @@ from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import (
     FINISHING,
     GAVE_UP,
+    INITIAL,
     LOST,
     LOST_LINK,
     TRAINING,
@@ -50,6 +53,7 @@ BEATS_OF_LIFE = 3
 """A process that is silent for this many beats is dead, even if its connection looks alive."""
 ENDED_BY = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
 
+HAS_OTHER_DATA = "it was stopped, because the sites have different data"
 LONGEST_QUOTE = 120
 """The status shortens a longer text, which would cut off its closing quotation mark."""
 
@@ -129,6 +133,8 @@ class Members:
             return
         if state.asking.get(name) == said.process:
             return  # its new life is being written to disk, and it asks again every beat
+        if name not in state.guests and self._refuses_data(said):
+            return
         state.incarnation += 1
         state.asking[name] = said.process
         fields = {"learner": name, "process": said.process, "incarnation": str(state.incarnation)}
@@ -138,36 +144,75 @@ class Members:
             fields["training"] = said.training
         if said.plan:
             fields |= said.plan.to_record()
-        if said.plan and name not in state.guests:
+        if name not in state.guests:
             fields |= self._set_by_plan(name, said.plan)
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
 
-    def _set_by_plan(self, name: str, plan: SitePlan) -> dict[str, str]:
-        """The fields of a record that say what a trusted site's config decides for the run."""
-        fields = {}
-        may_lengthen = self.state.phase != ENDED or self._has_grown(name, plan)
-        if plan.steps and may_lengthen:
-            fields["sets_length"] = "yes"
-        # A loop that somebody adds by hand doesn't change how the run ends.
-        has_length = self.run.budget or plan.steps
-        if plan.ends_itself or (self.state.loops_end_themselves and not has_length):
-            fields["whole_loops"] = "yes"
-        if plan.data and plan.step_rows:
-            fields["lease_items"] = str(lease_size(plan.rows, plan.step_rows, self.settings.M))
-            if self.run.share_skipped:  # the earlier run has read the first rows
-                all_steps = self.run.budget_steps * plan.division or plan.steps
-                steps = self.run.share_skipped * all_steps
-                fields["skipped_rows"] = str(int(steps) * plan.step_rows)
-        return fields
-
-    def _has_grown(self, name: str, plan: SitePlan) -> bool:
-        """Whether a config is longer than it was for this site or this data. Only that reopens a
-        run that has ended: a late site with data of its own doesn't.
+    def _refuses_data(self, said: msg.Standing) -> bool:
+        """Refuse a site whose data differs, although the user hasn't said so. At the run's start,
+        that costs a minute, so all sites are stopped. Nobody knows which one has the right data.
         """
-        plans, size_of = self.state.plans, self.state.size_of
-        earlier = [old for who, old in plans.items() if who == name or old.data == plan.data]
-        longest = max((old.steps * size_of(old) for old in earlier), default=NEVER)
-        return plan.steps * size_of(plan) > longest
+        state, name = self.state, said.learner
+        others = self._jobs_beside(name)
+        reason = said.plan and state.length.undeclared(name, said.plan.job, others, self.run)
+        if not reason:
+            return False
+        if any(other in state.asking for other in others):
+            return True  # it asks again, and by then the others are members
+        if self._is_founding(name):
+            for member in state.trusted():
+                self._tell_refused(member.name, member.process, member.incarnation, reason)
+                self._depart(member, LOST, reason.sentence, state.now_s, missing=HAS_OTHER_DATA)
+        self._reject(said, reason)
+        return True
+
+    def _jobs_beside(self, name: str) -> dict[str, Job]:
+        """Those of the other trusted sites that are training, or are about to."""
+        state = self.state
+        plans = {
+            member.name: member.plan
+            for member in state.trusted()
+            if member.state != AWAY and not member.has_stopped and state.phase != ENDED
+        }
+        plans |= {other: Plan.from_record(fields) for other, fields in self._joining().items()}
+        return {other: (plan or Plan()).job for other, plan in plans.items() if other != name}
+
+    def _joining(self) -> dict[str, dict[str, str]]:
+        """The records of the trusted sites whose new lives aren't on disk yet."""
+        records = (record.fields for record in self.state.pending.values())
+        return {fields["learner"]: fields for fields in records if "role" in fields}
+
+    def _is_founding(self, name: str) -> bool:
+        """Whether a trusted site that joins now is one of those that the run begins with."""
+        state, length = self.state, self.state.length
+        founders = {*length.founders, *self._joining()}
+        if not founders or (name in founders and not state.trained and state.phase != ENDED):
+            return True
+        if len(founders) >= self.settings.M or state.phase == ENDED:
+            return False
+        # The run keeps half of its length for that long (`shares.keeps_half`).
+        is_waiting = state.phase == INITIAL or state.now_s < length.founded_s + self.run.max_away_s
+        return is_waiting and state.progress <= length.total(self.run) / 2
+
+    def _set_by_plan(self, name: str, plan: Plan | None) -> dict[str, str]:
+        """The fields of a record that say what a trusted site's job decides for the run."""
+        state, run = self.state, self.run
+        now = Situation(
+            is_founding=self._is_founding(name),
+            has_ended=state.phase == ENDED,
+            is_alone=not self._jobs_beside(name),
+            before=state.sites[name].plan if name in state.sites else None,
+        )
+        fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
+        if plan is None or plan.assignment.reading != "leased":
+            return fields
+        job, step_size = plan.job, max(1, plan.assignment.step_size)
+        if job.data.num_rows and (job.data.digest or run.data == "same"):
+            fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, self.settings.M))
+            if run.share_skipped:  # the earlier run has read the first rows
+                all_steps = run.budget_steps * plan.assignment.division or plan.assignment.steps
+                fields["skipped_rows"] = str(int(run.share_skipped * all_steps) * step_size)
+        return fields
 
     def _refusal(self, said: msg.Standing) -> Reason | None:
         """Why a process can't take part; None if it can."""
@@ -189,11 +234,12 @@ class Members:
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
-        if state.length(self.run) or state.loops_end_themselves:
+        if state.length.total(self.run) or state.length.has_whole_loops:
             return None
         if name in state.guests:
             return NO_LENGTH_YET
-        return None if said.plan and (said.plan.steps or said.plan.ends_itself) else NO_LENGTH
+        assignment = (said.plan or Plan()).assignment
+        return None if assignment.steps or assignment.ends_itself else NO_LENGTH
 
     def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
         """Whether the member keeps its name when another process asks for it.
@@ -238,7 +284,8 @@ class Members:
         old = state.roster.members.get(name)
         if old is not None and old.incarnation < incarnation:
             self._replace(old, process)
-        plan_before, length_before = state.plans.get(name), state.length(self.run)
+        plan_before = state.sites[name].plan if name in state.sites else None
+        length_before = state.length.total(self.run)
         is_new, had_shares = name not in state.processes, bool(shares.sharing(state, self.run))
         is_new_process = state.processes.get(name) != process
         self.out.apply(record.kind, fields)
@@ -252,9 +299,9 @@ class Members:
         self._let_in(member)
 
         # Its config and its data may change the run.
-        length = state.length(self.run)
+        length = state.length.total(self.run)
         if length != length_before:
-            steps = state.in_config_steps(length, self.run)
+            steps = state.length.in_config_steps(length, self.run)
             self.out.note("length", f"with {name}'s config and data, the run has {steps:,} steps")
         if length > length_before and state.phase == ENDED:
             self._phases.reopen(f"{name}'s config has become longer")
@@ -297,10 +344,10 @@ class Members:
             reason = Reason("read", f"lease {lease.number} is merged into every fragment")
             self.out.record("read", {"block": str(lease.block)}, reason, wait=False)
 
-    def _warn_about_config(self, member: Member, plan: SitePlan, before: SitePlan | None) -> None:
+    def _warn_about_config(self, member: Member, plan: Plan, before: Plan | None) -> None:
         """Warn if a new member's config differs from the other sites', or from its earlier one."""
         disagreement = self.state.disagreement()
-        change = difference({"now": plan, "before": before}) if before else ""
+        change = difference({"now": plan.job, "before": before.job}) if before else ""
         if disagreement:
             for anybody in self.state.roster.everybody():
                 anybody.warning = disagreement

@@ -71,7 +71,7 @@ def news_for(
         incarnation=member.incarnation,
         phase=state.phase,
         why=state.why,
-        run=_progress_for(state, run, member),
+        run=progress_for(state, run, member),
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(fragments),
         fates=fates,
@@ -99,12 +99,13 @@ def refusal_for(
     )
 
 
-def _progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.RunProgress:
-    skipped, length = state.skipped(run), state.length(run)
+def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.RunProgress:
+    """What this learner is told about the run."""
+    skipped, length = state.length.skipped(run), state.length.total(run)
     site = state.sites.get(member.name)
     return msg.RunProgress(
-        merged=state.in_config_steps(skipped + min(state.spent, length), run),
-        budget=max(1, state.in_config_steps(skipped + length, run)),
+        merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
+        budget=max(1, state.length.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
         period=state.paced_steps,
         done=progress.share_of(state.progress, state, run),
@@ -112,10 +113,12 @@ def _progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.R
         step_share=progress.step_share(state, run, member),
         must_stop=progress.must_stop(state, run),
         scaling=scaling.of_member(state, run, member),
-        part=state.loops.slice_of(member.name),
+        part=state.length.loops.slice_of(member.name),
         seat=site.seat if site else member.incarnation,
-        lease_items=state.leases.size if state.has_leases_for(member) else 0,
+        lease_items=state.leases.size if state.has_leases_for(member, run) else 0,
         leases=state.leases.to_read(member.incarnation),
+        skipped=state.length.in_config_steps(skipped, run),
+        adds_up=state.length.adds_up and not run.budget,
     )
 
 

@@ -193,10 +193,10 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
     """
     training = [member for member in members if member.step and member.pace_s]
     if run.unit == "steps":
-        per_s = math.fsum(state.worth_of(member) / member.pace_s for member in training)
+        per_s = math.fsum(state.worth_of(member, run) / member.pace_s for member in training)
     else:
         per_s = math.fsum(member.tokens_per_s for member in training)
-    length = state.length(run)
+    length = state.length.total(run)
     return max(1.0, length / per_s / step_s) if per_s and length else math.inf
 
 

@@ -24,10 +24,10 @@ first, and sites with like links share the work. They all train meanwhile (`lear
 from __future__ import annotations
 
 from atoll.core.events import NEVER
-from atoll.core.plans import ALL_FINISHED, ALL_TRAINED
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer import loops, progress
 from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
@@ -83,15 +83,15 @@ class Phases:
             self._name_helpers()
 
     def _have_loops_ended(self) -> bool:
-        if self.state.loops_end_themselves:
-            return loops.have_ended(self.state, self._rounds.settings, self.run)
-        return self.state.is_deserted(ABSENT_S)
+        if self.state.length.limit(self.run):
+            return self.state.is_deserted(ABSENT_S)
+        return loops.have_ended(self.state, self._rounds.settings, self.run)
 
     def _missing_work(self) -> str:
         """What to add to the reason for the end, if work was lost after the sites had stopped."""
         state, run = self.state, self.run
-        length = state.in_config_steps(state.length(run), run)
-        missing = length - state.in_config_steps(state.spent, run)
+        length = state.length.in_config_steps(state.length.total(run), run)
+        missing = length - state.length.in_config_steps(state.spent, run)
         if state.why != ALL_TRAINED or missing <= 0:
             return ""
         gone = enumerated([*state.missing, *state.roster.names(AWAY)])
@@ -102,7 +102,7 @@ class Phases:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
         assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
         self.state.proposed = phase
-        fields = {"phase": phase, "why": why, "budget": str(self.state.length(self.run))}
+        fields = {"phase": phase, "why": why, "budget": str(self.state.length.total(self.run))}
         self.out.record("phase", fields, Reason(code or phase, why), wait)
 
     def entered(self) -> None:
@@ -137,7 +137,7 @@ class Phases:
         state.proposed = ""
         self.no_initialiser()
         state.initialiser, state.restarted_s = "", state.now_s
-        is_longer = self.run.budget > 0 and state.length(self.run) > state.budget
+        is_longer = self.run.budget > 0 and state.length.total(self.run) > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new}")

@@ -14,9 +14,8 @@ steps are trained. `ending.py` then merges the rest.
 Unmerged work only counts while it is likely to reach the model (`_is_expected`). If a site dies,
 progress falls, and the others make up for it. Each site keeps its learning rate from going back.
 
-**The unit** is that of the budget: tokens, or else steps. If the trainers say how many rows a step
-reads, steps count by their rows. With batches of 8 and 2, four steps of the second site count like
-one of the first. People are shown the config's steps (`SyncerState.in_config_steps`).
+**The unit** is that of the length (`length.py`), so steps count by their rows. With batches of 8
+and 2, four steps of the second site count like one of the first.
 """
 
 from __future__ import annotations
@@ -51,18 +50,15 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
     """Work out the run's progress again."""
     merged = run.mean_over_fragments([fragment.spent for fragment in state.fragments])
     progress = merged + (state.unmerged if _has_quorum(state, settings) else 0.0)
-    half = state.length(run) // 2
+    half = state.length.total(run) // 2
     if progress > half and shares.keeps_half(state, settings, run):
         progress = max(merged, half)
     state.progress = progress
 
 
 def is_trained(state: SyncerState, run: RunSettings) -> bool:
-    """Whether the sites have trained enough. A run may have no length until a trainer joins.
-
-    Whole loops end by themselves, and their length is only an estimate.
-    """
-    return not state.loops_end_themselves and 0 < state.length(run) <= state.progress + ROUNDING
+    """Whether the sites have trained enough."""
+    return 0 < state.length.limit(run) <= state.progress + ROUNDING
 
 
 def must_stop(state: SyncerState, run: RunSettings) -> bool:
@@ -74,7 +70,7 @@ def must_stop(state: SyncerState, run: RunSettings) -> bool:
 
 def share_of(amount: float, state: SyncerState, run: RunSettings) -> float:
     """Some progress from 0 to 1, with that of an earlier run which this one continues."""
-    skipped, length = state.skipped(run), state.length(run)
+    skipped, length = state.length.skipped(run), state.length.total(run)
     return min(1.0, max(0.0, skipped + amount) / (skipped + length)) if length else 0.0
 
 
@@ -90,14 +86,14 @@ def shown(state: SyncerState, run: RunSettings) -> float:
 
 def step_share(state: SyncerState, run: RunSettings, member: Member) -> float:
     """The part of the whole run that a step of this learner does."""
-    length = state.skipped(run) + state.length(run)
+    length = state.length.skipped(run) + state.length.total(run)
     return min(1.0, step_worth(state, run, member) / max(1, length))
 
 
 def step_worth(state: SyncerState, run: RunSettings, member: Member) -> float:
     """How much of the budget a step of this learner uses."""
     if run.unit == "steps":
-        return state.worth_of(member)
+        return state.worth_of(member, run)
     claimed = member.tokens / max(1, member.step)
     return member.step_tokens or min(claimed, state.usual_step.tokens or claimed)
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from atoll.core.events import NEVER
 from atoll.core.messages import Standing
-from atoll.core.plans import SitePlan
+from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 
@@ -64,7 +64,7 @@ class Member:
     """When the site first joined; 0 if it has dropped out since."""
     merged_s: float = 0.0
     """When its work was last merged or when it last became live, whichever is later."""
-    plan: SitePlan | None = None
+    plan: Plan | None = None
     training: str = ""
     """What it said about its training: a code from `core/scaling.py`."""
     warning: str = ""

@@ -357,7 +357,7 @@ class Rounds:
     ) -> tuple[int, int]:
         """The fragment's merged tokens and spent budget, once these cuts are merged."""
         tokens, spent = fragment.merged_tokens, fragment.spent
-        usual, length = self.state.usual_step.tokens, self.state.length(self.run)
+        usual, length = self.state.usual_step.tokens, self.state.length.total(self.run)
         for contribution in contributions:
             name = contribution.cut.id.learner
             member, cut = self.state.roster.members[name], cuts[name]
@@ -377,7 +377,7 @@ class Rounds:
             if contribution.counts:
                 tokens = capped_sum(tokens, num_tokens)
             if name not in self.state.guests:
-                size = self.state.worth_of(member)
+                size = self.state.worth_of(member, self.run)
                 cost = cut.steps * size if self.run.unit == "steps" else num_tokens
                 spent = capped_sum(spent, round(contribution.counts * cost))
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
@@ -477,14 +477,14 @@ class Rounds:
 
     def make_up_for_shares(self, why: str) -> None:
         """Record why the data is unlike, and lengthen the run if some of it is behind."""
-        state, before = self.state, self.state.length(self.run)
+        state, before = self.state, self.state.length.total(self.run)
         extra = shares.extra(state, self.settings, self.run)
-        if (why, extra) != (state.unlike_why, state.extra):
+        if (why, extra) != (state.unlike_why, state.length.extra):
             fields = {"why": why, "extra": str(extra)}
             self.out.record("unlike", fields, Reason("unlike", why), wait=False)
-        length = state.length(self.run)
+        length = state.length.total(self.run)
         if length != before:
-            shown = f"{state.in_config_steps(length, self.run):,} {self.run.unit}"
+            shown = f"{state.length.in_config_steps(length, self.run):,} {self.run.unit}"
             text = f"so that all data gets its share, the run now has {shown}"
             self.out.note("length", text)
 

@@ -15,9 +15,9 @@ is its part of the trusted sites' tokens, which makes M the *effective* number o
     8, 1, 1, 1             1.8   1.3     0.65    the fast site takes most of the steps anyway
     1, and three away      1.0   1       0.5
 
-A trainer's b is in its plan. With slices (`loops.py`), b is M. A whole loop on whole batches keeps
-the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller batch by sqrt(b),
-and SGD doesn't.
+A trainer's b is in its assignment. With slices (`loops.py`), b is M. A whole loop on whole batches
+keeps the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller batch by
+sqrt(b), and SGD doesn't.
 
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
@@ -54,7 +54,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     state.scaled_s = state.now_s
     if state.phase not in (INITIAL, TRAINING):
         return
-    was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state)
+    was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state, run)
     if state.is_scaled != was_scaled:
         out.notify(state.roster.members)
     old, new = state.rate_factor, _factor(state, settings, run)
@@ -71,7 +71,7 @@ def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
     factor, division = state.rate_factor, _division(state, member)
     num_sites = factor / FACTOR_PER_SITE if factor > 1 else 1.0
     if state.is_scaled and run.rate_factor == "auto":
-        is_sgd = member.plan is not None and member.plan.is_sgd
+        is_sgd = member.plan is not None and member.plan.job.optimizer == "sgd"
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
     return Scaling(factor, power, loops.rate_limit(state, member))
@@ -79,9 +79,9 @@ def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
 
 def _division(state: SyncerState, member: Member) -> float:
     """b, for this site."""
-    if member.name not in state.loops.crew:
-        return member.plan.division if member.plan else 1
-    sizes = [part.size for part in state.loops.slices]
+    if member.name not in state.length.loops.crew:
+        return member.plan.assignment.division if member.plan else 1
+    sizes = [part.size for part in state.length.loops.slices]
     return math.fsum(sizes) / math.fsum(size**2 for size in sizes)
 
 
@@ -94,11 +94,11 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
     return max(1.0, round(FACTOR_PER_SITE * num_sites, 1))
 
 
-def _is_scaled(state: SyncerState) -> bool:
+def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
     if state.first_training in ("", NEW_MODEL) or state.is_new_model:
         return False
-    if state.loops_end_themselves and not state.loops.crew:
+    if not state.length.kind(run).divides_work:
         return False
     # A site that has loaded other weights has been given the run's.
     return all(member.training in (FINE_TUNE, NEW_MODEL) for member in state.trusted())
@@ -126,15 +126,16 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
 
 def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A warning if the run is too short for its number of sites."""
-    num_sites, length = settings.M, state.length(run)
-    sizes = [state.size_of(site) for site in state.sites.values()] or [1]
+    num_sites, length = settings.M, state.length.limit(run)
+    sizes = [state.length.size_of(site.step_size) for site in state.sites.values()] or [1]
     step_size = state.usual_step.tokens if run.unit == "tokens" else total(sizes) / len(sizes)
-    if num_sites == 1 or state.loops_end_themselves or not (length and step_size):
+    if num_sites == 1 or not (length and step_size):
         return ""
     steps_each = math.ceil(length / step_size / num_sites)
     if steps_each >= FEWEST_STEPS:
         return ""
-    if len(state.plans) < num_sites and any(plan.epochs for plan in state.plans.values()):
+    plans = state.length.plans.values()
+    if len(plans) < num_sites and any(plan.job.epochs for plan in plans):
         return ""  # the run may grow with the other sites' data
     return (
         f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "

@@ -27,7 +27,8 @@ fingerprint have one share together, and stand in for each other. A site keeps i
 missing. Guests have none: they get the same part of a merge as otherwise (`guests.py`).
 
 **Data that is behind** when the rule comes into force, or when the last of the M sites joins, still
-gets its share of the budget. If a has used 200 of 400 steps alone, the run grows to 600.
+gets its share of the budget. If a has used 200 of 400 steps alone, the run grows to 600. For a site
+that the run no longer waited for, it only does so if the user has declared that site's data.
 
 **While some data is away**, nobody may gain a lead: one round that nobody opposes can undo a site's
 classes. If the model is held like that for `max_held_s`, the run ends with the model that it has.
@@ -36,8 +37,8 @@ classes. If the model is held like that for `max_held_s`, the run ends with the 
 merge is a vote, and the largest share wins every conflict. A site's work is therefore also weighted
 by the square of its recent loss, up to `MOST_BOOST` times. Shares from the run file stay exact.
 
-**A length in epochs** asks for each site's own data to be read that often. So if the fingerprints
-differ, the rule applies from the start. But the data may be shards of one corpus, so until it turns
+**A length in epochs** asks for each site's own data to be read that often. So if the epochs add
+up, the rule applies from the start. But the data may be shards of one corpus, so until it turns
 out to be unlike, only the sites whose work is arriving have shares, and nothing is held.
 
 **Before a site has shown its data**, nobody knows whether it is alike. Then nothing is held for a
@@ -56,6 +57,7 @@ from typing import TypedDict
 
 from atoll.core.arithmetic import total
 from atoll.core.effects import Contribution, Merge
+from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.likeness import RECENT, mean_of
@@ -113,8 +115,8 @@ def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
         and member.name not in state.pace.too_slow
         and state.now_s < member.merged_s + run.max_away_s
     }
-    counts_epochs = all(name in state.plans and state.plans[name].epochs for name in sites)
-    has_own_data = len({site.data for site in sites.values()}) > 1
+    counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
+    has_own_data = state.length.adds_up and len({site.data for site in sites.values()}) > 1
     return sites if is_open(state, run) and counts_epochs and has_own_data else {}
 
 
@@ -199,7 +201,7 @@ def counted(
 
 def _relative_size(state: SyncerState, name: str) -> float:
     """A site's step as a share of the largest. All steps in this file are of that size."""
-    return state.size_of(state.sites[name]) / state.size_of(None)
+    return state.length.size_of(state.sites[name].step_size) / state.length.size_of(0)
 
 
 def _boosts(state: SyncerState, run: RunSettings, shares: dict[str, float]) -> dict[str, float]:
@@ -247,14 +249,14 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     """Whether half of the budget is kept for sites that haven't shown their data."""
     if run.likeness != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
         return False
-    if state.loops_end_themselves:  # they don't stop for the budget
+    if not state.length.limit(run):  # whole loops don't stop for it
         return False
     if state.has_site_given_up:  # it will never show its data
         return False
     steps = _by_data(state, run, lambda site: site.steps).values()
     batches = [member.tokens / member.step for member in state.roster.everybody() if member.step]
-    step_size = max([1.0, *batches]) if run.unit == "tokens" else state.size_of(None)
-    length = state.length(run) / step_size
+    step_size = max([1.0, *batches]) if run.unit == "tokens" else state.length.size_of(0)
+    length = state.length.total(run) / step_size
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
     is_too_early = is_open(state, run) and len(steps) > 1 and min(steps) < enough
     num_joined = len(state.processes)
@@ -275,13 +277,20 @@ def _look_alike(state: SyncerState, enough_steps: float) -> bool:
 def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
     """How much longer than its budget the run has to be, for all data to get its share."""
     shares = _shares_among(expected(state), state, settings, run)
-    steps = _by_data(state, run, lambda site: site.counted * state.size_of(site))
+    steps = _by_data(state, run, lambda site: site.counted * state.length.size_of(site.step_size))
     whole = math.fsum(steps.values())
     if state.phase != TRAINING or state.proposed or not whole:
-        return state.extra
+        return state.length.extra
+    sites = expected(state).items()
+    if not all(state.length.may_grow_for(name, site.plan, run) for name, site in sites):
+        return state.length.extra
     balanced = min(count / shares[data] for data, count in steps.items())
     ahead = round(state.spent * (1 - balanced / whole))
-    return ahead if ahead > state.extra + NEGLIGIBLE * state.length(run) else state.extra
+    return (
+        ahead
+        if ahead > state.length.extra + NEGLIGIBLE * state.length.total(run)
+        else state.length.extra
+    )
 
 
 def _by_data(
@@ -315,7 +324,7 @@ def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, flo
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
         is_other = data[name] != data[lowest]
-        if is_other and signs.is_far_above(here[lowest], state.spent, state.length(run)):
+        if is_other and signs.is_far_above(here[lowest], state.spent, state.length.total(run)):
             return (
                 f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {lowest}"
             )
@@ -355,7 +364,7 @@ def choice(state: SyncerState, run: RunSettings) -> str:
     sites = expected(state)
     data_sets = {data_of(name, site, run) for name, site in sites.items()}
     if run.likeness == "alike":
-        why = "as set in the run file" if run.data == "alike" else "the run hands it out"
+        why = "the run hands it out" if run.shared_items else "as set in the run file"
     elif len(sites) > 1 and len(data_sets) == 1:
         why = "its fingerprints are the same"
     else:
@@ -378,7 +387,11 @@ def left_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
         return None
-    return max(0, state.length(run) - state.progress) / state.size_of(None) * max(times_s.values())
+    return (
+        max(0, state.length.total(run) - state.progress)
+        / state.length.size_of(0)
+        * max(times_s.values())
+    )
 
 
 def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
@@ -441,15 +454,15 @@ def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> di
     shares = shares_of(state, settings, run)
     found = {}
     for name, site in sorted(state.sites.items()):
-        data, plan = data_of(name, site, run), state.plans.get(name)
-        size = state.size_of(site) / state.config_step_size  # people count the config's steps
-        if state.loops.crew:
-            size *= state.loops.share_of(name)
+        data, plan = data_of(name, site, run), site.plan or Plan()
+        size = state.length.size_of(site.step_size) / state.length.config_step_size
+        if state.length.loops.crew:
+            size *= state.length.loops.share_of(name)
         found[name] = Seen(
             data=data,
             steps=site.steps * size,
             counted=site.counted * size,
-            passes=site.counted * plan.epochs / plan.steps if plan else 0.0,
+            passes=site.counted * plan.job.epochs / max(1, plan.assignment.steps),
             share=shares.get(data, 0.0),
         )
     return found

@@ -28,7 +28,6 @@ smaller. The status says how many have joined.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -37,9 +36,9 @@ from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
-from atoll.core.plans import WHOLE, BatchSlice, SitePlan, difference, length_of
+from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED
-from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, RunSettings, SettingsError
+from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
     UsualStep,
     are_steps_credible,
@@ -47,6 +46,7 @@ from atoll.core.syncer.contributions import (
     credible_tokens,
 )
 from atoll.core.syncer.leases import LeaseBook
+from atoll.core.syncer.length import FIRST, FOLLOWS, FOUNDS, Length, WholeLoops
 from atoll.core.syncer.likeness import RecentLosses, Signs
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
@@ -57,9 +57,6 @@ _V = TypeVar("_V")
 INITIAL = "initialising"
 TRAINING = "training"
 FINISHING = "finishing"
-
-FIRST, ON_TIME, LATE = "first", "on_time", "late"
-"""When a site has begun its loop, compared with the others."""
 
 LOST = "lost"
 LOST_LINK = "its connection was lost"
@@ -212,12 +209,12 @@ class Missing:
 
 @dataclass(slots=True)
 class TrustedSite:
-    """A trusted site, over all its lives. The first fields are from its latest `SitePlan`."""
+    """A trusted site, over all its lives. The first fields are from its latest plan."""
 
+    plan: Plan | None = None
     data: str = ""
     rows: int = 0
     step_size: int = 0
-    division: int = 1
     seat: int = 0
     """See `RunProgress`. No two sites that the run expects have the same."""
     steps: float = 0.0
@@ -225,31 +222,6 @@ class TrustedSite:
     counted: float = 0.0
     signs: Signs = field(default_factory=Signs)
     losses: RecentLosses = field(default_factory=RecentLosses)
-
-
-@dataclass(slots=True)
-class Loops:
-    """The sites that go through their whole loops, by name. See `loops.py`."""
-
-    on_time: list[str] = field(default_factory=list)
-    late: list[str] = field(default_factory=list)
-    finished: list[str] = field(default_factory=list)
-    began_s: float = -NEVER
-    """When the last site that was on time joined."""
-    crew: list[str] = field(default_factory=list)
-    """The sites that divide each batch, in the order of their `slices`."""
-    slices: list[BatchSlice] = field(default_factory=list)
-    """After the crew's come those that are kept for sites which haven't joined yet."""
-
-    def slice_of(self, name: str) -> BatchSlice:
-        """A site's part of each batch."""
-        return self.slices[self.crew.index(name)] if name in self.crew else WHOLE
-
-    def share_of(self, name: str) -> float:
-        """A site's part of the work, when all have taken a step."""
-        if name not in self.crew:
-            return 1 / max(1, len(self.slices or self.on_time))
-        return self.slice_of(name).size / math.fsum(part.size for part in self.slices)
 
 
 @dataclass(slots=True)
@@ -269,7 +241,7 @@ class SyncerState:
     """See `phases.py`. `why` says why the phase began."""
     why: str = ""
     budget: int = 0
-    """What `length` was when the phase began. It shows whether the run has become longer since."""
+    """What the length was when the phase began. It shows whether the run has grown since."""
     proposed: str = ""
     """The next phase, until its record is on disk."""
     stop_why: str = ""
@@ -317,11 +289,7 @@ class SyncerState:
     unmerged: float = 0.0
     progress: float = 0.0
     """How much of the budget is trained. For this and the fields around it, see `progress.py`."""
-    step_size: int = 0
-    """The rows in the largest step of a trusted site. 0 if all steps count alike, because the first
-    trusted site didn't say."""
-    config_step_size: int = 1
-    """The same for the largest step of a config, before its batch was divided."""
+    length: Length = field(default_factory=Length)
     usual_step: UsualStep = field(default_factory=UsualStep)
     """See `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0
@@ -343,13 +311,6 @@ class SyncerState:
     """When any fragment was last called. A call that is due may wait until `call_at_s`."""
     call_at_s: float = NEVER
     tally: Tally = field(default_factory=Tally)
-    plans: dict[str, SitePlan] = field(default_factory=dict)
-    """Each trusted site's latest plan, and the length that follows from them (`plans.py`)."""
-    planned_steps: int = 0
-    """In the budget's unit, which may be rows."""
-    loops_end_themselves: bool = False
-    """See `SitePlan.ends_itself`."""
-    loops: Loops = field(default_factory=Loops)
     has_site_finished: bool = False
     """Whether a site's command has got to the end of its loop before the run has ended."""
 
@@ -360,8 +321,6 @@ class SyncerState:
     lowest_loss: float = NEVER
     unlike_why: str = ""
     """The sign that the data is unlike; empty if there has been none."""
-    extra: int = 0
-    """How much longer the run is, for data that was behind."""
     held_since_s: float = NEVER
     """Since when merges have given trusted work no weight, because some data is too far behind.
     After `max_held_s` the run ends."""
@@ -374,37 +333,9 @@ class SyncerState:
     scaled_s: float = 0.0
     """When the factor was last worked out."""
 
-    def length(self, run: RunSettings) -> int:
-        """The budget in force: the run file's or else the plans', and what `shares.py` adds."""
-        budget = self._budget(run)
-        return budget - self.skipped(run) + self.extra if budget else 0
-
-    def skipped(self, run: RunSettings) -> int:
-        """The part of the budget that an earlier run has done. It is no part of `length` or
-        `spent`. Learners and people get it added to both, so that schedules go on where they were.
-        """
-        if self.loops_end_themselves:  # they start from their beginning in any case
-            return 0
-        return int(run.share_skipped * self._budget(run))
-
-    def _budget(self, run: RunSettings) -> int:
-        given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
-        return given or self.planned_steps
-
-    def size_of(self, site: SitePlan | TrustedSite | None) -> int:
-        """How much a site's step counts in a budget of steps. By default, like the largest."""
-        if not self.step_size:
-            return 1
-        return (site and site.step_size) or self.step_size
-
-    def worth_of(self, member: Member) -> float:
-        """The same for a learner, whose loop may only do a part of each step."""
-        share = self.loops.share_of(member.name) if self.loops_end_themselves else 1
-        return share * self.size_of(member.plan)
-
-    def in_config_steps(self, amount: int, run: RunSettings) -> int:
-        """A part of the budget as people see it: in tokens, or in steps of the largest config."""
-        return amount if run.unit == "tokens" else round(amount / self.config_step_size)
+    def worth_of(self, member: Member, run: RunSettings) -> float:
+        """How much a learner's step counts in a length of steps."""
+        return self.length.worth_of(member.name, member.plan, run)
 
     @property
     def paced_steps(self) -> int:
@@ -435,10 +366,8 @@ class SyncerState:
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""
-        plans = {
-            f"at {member.name}": member.plan for member in self.roster.everybody() if member.plan
-        }
-        text = difference(plans)
+        members = self.roster.everybody()
+        text = difference({f"at {each.name}": each.plan.job for each in members if each.plan})
         return f"the sites' configs differ: {text}" if text else ""
 
     def fragment(self, number: int) -> Fragment | None:
@@ -490,9 +419,9 @@ class SyncerState:
         """Whether one of these learners isn't a guest."""
         return any(name not in self.guests for name in names)
 
-    def has_leases_for(self, member: Member) -> bool:
+    def has_leases_for(self, member: Member, run: RunSettings) -> bool:
         """Guests get none, or they could keep rows from being read."""
-        return member.name not in self.guests and self.leases.is_for(member.plan)
+        return member.name not in self.guests and self.leases.is_for(member.plan, run)
 
     def is_asked_for_initial(self, member: Member) -> bool:
         """Whether this learner should send its weights as version 0."""
@@ -546,9 +475,11 @@ class SyncerState:
             case "phase":
                 self._set_phase(fields)
             case "unlike":
-                self.unlike_why, self.extra = fields["why"], int(fields["extra"])
+                self.unlike_why, self.length.extra = fields["why"], int(fields["extra"])
             case "loop":
-                self._begin_loop(fields["learner"], fields["arrival"], float(fields["at_s"]))
+                name, arrival = fields["learner"], fields["arrival"]
+                self.length.begin_loop(name, arrival, float(fields["at_s"]), self.spent)
+                self.has_site_finished &= arrival != FIRST
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
         name, process = fields["learner"], fields["process"]
@@ -572,7 +503,7 @@ class SyncerState:
             member.came_s, member.in_place_of = old.came_s, old.in_place_of
         member.began_s = self.now_s
         member.training = fields.get("training", "")
-        member.plan = SitePlan.from_record(fields)
+        member.plan = Plan.from_record(fields)
         if "guest" in fields:
             self.sites.pop(name, None)  # the name may have been a trusted site's
         else:
@@ -587,26 +518,19 @@ class SyncerState:
             self.missing.pop(name, None)
         if name in self.sites:
             self._find_seat(name)
-        if member.plan is not None:
             self._follow_plan(name, member.plan, fields)
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 
     def _note_trusted_site(self, member: Member, is_new: bool) -> None:
-        is_first = not self.sites
-        if is_first:
+        if not self.sites:
             self.first_training = member.training
         site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
-        plan = member.plan or SitePlan()
+        plan = member.plan or Plan()
         if member.plan is not None or self.phase != ENDED:  # or it only fetches the final model
-            site.data, site.rows = plan.data, plan.rows
-            site.step_size, site.division = plan.step_size, plan.division
+            site.plan, site.step_size = member.plan, plan.assignment.step_size
+            site.data, site.rows = plan.job.data.digest, plan.job.data.num_rows
         remember(self.sites, member.name, site)
-        # The unit never changes: the log has amounts in it. A late site doesn't reopen the run.
-        if is_first or (self.step_size and self.phase != ENDED):
-            self.step_size = max(other.step_size for other in self.sites.values()) or self.step_size
-            sizes = (other.step_size * other.division for other in self.sites.values())
-            self.config_step_size = max(1, self.step_size, *sizes)
         if is_new:  # with its data in the model, others' losses may rise
             for other in self.sites.values():
                 other.losses = RecentLosses()
@@ -618,27 +542,15 @@ class SyncerState:
         if self.sites[name].seat in taken:
             self.sites[name].seat = min({*range(len(taken) + 1)} - taken)
 
-    def _begin_loop(self, name: str, arrival: str, at_s: float) -> None:
-        if arrival == FIRST:  # the whole loop is still to come
-            self.loops, self.extra, self.has_site_finished = Loops(), self.spent, False
-        loops = self.loops
-        loops.finished = [other for other in loops.finished if other != name]
-        if arrival == LATE:
-            loops.late = sorted({*loops.late, name})
-        else:
-            loops.on_time.append(name)
-            loops.began_s = at_s
-
-    def _follow_plan(self, name: str, plan: SitePlan, fields: dict[str, str]) -> None:
-        """Take the run's length and its data from a site's config, as far as the record says so."""
-        if "guest" not in fields:
-            self.loops_end_themselves = "whole_loops" in fields
-        if "sets_length" in fields:
-            remember(self.plans, name, plan)
-            self.planned_steps = length_of(self.plans.values(), self.size_of)
-        if "lease_items" in fields and not self.leases.items:
+    def _follow_plan(self, name: str, plan: Plan | None, fields: dict[str, str]) -> None:
+        """Take the run's length and data from a trusted site, as far as the record says so."""
+        # Until Atoll 0.5, records had no role, and every site was like a founder.
+        old_role = FOUNDS if "sets_length" in fields or self.phase != ENDED else FOLLOWS
+        role, data = fields.get("role", old_role), fields.get("data", "as_in_0_5")
+        self.length.follow(name, plan, role, data, self.now_s)
+        if plan is not None and "lease_items" in fields and not self.leases.items:
             size = int(fields["lease_items"])
-            self.leases = LeaseBook(plan.rows, size, data=plan.data)
+            self.leases = LeaseBook(plan.job.data.num_rows, size, plan.job.data.digest or "same")
             self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
 
     def _end_life(self, fields: dict[str, str]) -> None:
@@ -646,8 +558,9 @@ class SyncerState:
         if member is None:
             return
         self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
-        if "is_done" in fields and member.name in (*self.loops.on_time, *self.loops.late):
-            self.loops.finished.append(member.name)
+        loops = self.length.loops
+        if "is_done" in fields and member.name in (*loops.on_time, *loops.late):
+            loops.finished.append(member.name)
         heir = self.roster.members.get(fields.get("heir", ""))
         if heir is not None:
             heir.in_place_of = member.name
@@ -665,7 +578,7 @@ class SyncerState:
     def _set_phase(self, fields: dict[str, str]) -> None:
         goes_on = self.phase in (FINISHING, ENDED) and fields["phase"] == TRAINING
         if self.phase == INITIAL:
-            self.new_site_s = self.now_s
+            self.new_site_s = self.length.founded_s = self.now_s
             # Nothing is merged before this record, so the digests are those of version 0.
             digest = digest_of_weights(fragment.digest for fragment in self.fragments)
             self.initial_digest = digest if fields["phase"] == TRAINING else ""
@@ -677,7 +590,7 @@ class SyncerState:
             self.proposed = ""
         if goes_on:  # the run has become longer
             self.stop_why, self.held_since_s, self.has_site_finished = "", NEVER, False
-            self.loops = Loops()
+            self.length.loops = WholeLoops()
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 

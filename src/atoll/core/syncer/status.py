@@ -8,11 +8,12 @@ from typing import TypedDict
 from atoll.core.arithmetic import total
 from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
-from atoll.core.plans import ALL_FINISHED, ALL_TRAINED, SitePlan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import ending, loops, pacing, progress, scaling, shares
 from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
+from atoll.core.syncer.news import progress_for
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
@@ -82,9 +83,12 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or shares.slowed_by(state, settings, run)
         or pace
     )
-    spent, length = state.skipped(run) + state.spent, state.skipped(run) + state.length(run)
+    spent, length = (
+        state.length.skipped(run) + state.spent,
+        state.length.skipped(run) + state.length.total(run),
+    )
     final_tokens, share_trained = _final_tokens(state, run), progress.shown(state, run)
-    if state.loops_end_themselves and state.why.startswith(ALL_FINISHED):
+    if not state.length.limit(run) and state.why.startswith(ALL_FINISHED):
         length, final_tokens = spent, state.merged  # the length was only an estimate
         share_trained = 1.0
     return {
@@ -107,15 +111,15 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged": state.merged,
         "budget": final_tokens,
         # Both are 0 if the budget is in tokens.
-        "merged_steps": 0 if run.budget_tokens else state.in_config_steps(spent, run),
-        "budget_steps": 0 if run.budget_tokens else state.in_config_steps(length, run),
+        "merged_steps": 0 if run.budget_tokens else state.length.in_config_steps(spent, run),
+        "budget_steps": 0 if run.budget_tokens else state.length.in_config_steps(length, run),
         "share_trained": share_trained,
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
-        "late_loops": [loops.warning_for(state, name) for name in state.loops.late],
+        "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
@@ -126,17 +130,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     members = state.trusted()
-    length = state.skipped(run) + state.length(run)
-    run_steps = 0 if run.budget_tokens else state.in_config_steps(length, run)
+    num_sites = max(settings.M, len(members))
     sites = {
-        member.name: SiteChanges(
-            member.plan or SitePlan(),
-            state.loops.slice_of(member.name),
-            scaling.of_member(state, run, member),
-            run_steps,
-            progress.step_share(state, run, member),
-            max(settings.M, len(members)),
-        )
+        member.name: SiteChanges(member.plan, progress_for(state, run, member), num_sites)
         for member in members
     }
     return lines_of(sites)
@@ -162,7 +158,7 @@ def _final_tokens(state: SyncerState, run: RunSettings) -> int:
     """
     if not state.spent:
         return run.budget_tokens
-    return state.length(run) * state.merged // state.spent
+    return state.length.total(run) * state.merged // state.spent
 
 
 def _away(state: SyncerState) -> str:
@@ -173,7 +169,7 @@ def _away(state: SyncerState) -> str:
 
 def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
-    half = state.length(run) // 2
+    half = state.length.total(run) // 2
     if 0 < half <= state.progress and shares.keeps_half(state, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return shares.HALF_KEPT.format(math.ceil(left_s))
@@ -231,7 +227,7 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         return f"{text}: {ready}" + ("; training has begun" if is_training else "")
     live = len(state.trusted_live())
     if not state.roster.everybody() and not state.missing and state.processes:
-        share = state.spent / max(1, state.length(run))
+        share = state.spent / max(1, state.length.total(run))
         return (
             f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
             "restart the sites, or end the run with `atoll down`"

@@ -38,6 +38,12 @@ FLAT_COPIES = (
 """Where the optimizers of stage 3, of stages 1 and 2, and for bf16 alone keep their fp32 copies."""
 
 
+def set_accumulation(engine: Any, accumulation: int) -> None:
+    """An engine has its own copy of the accumulation, from its config."""
+    one_batch = engine.train_batch_size() // engine.gradient_accumulation_steps()
+    engine.set_train_batch_size(one_batch * accumulation)
+
+
 def engine_of(parameters: Iterable[Tensor]) -> Any:
     """The DeepSpeed engine whose optimizer has its own copy of these parameters, or None. Raises
     JoinError if Atoll can't merge that copy.

@@ -574,7 +574,19 @@ function drawMarks(chart) {
   ctx.restore();
 }
 
+// A chart's axis has to rise. But the count of steps falls if a step becomes larger, as when the second
+// site has a larger batch, and after a rollback. So the earlier counts are shrunk to fit the later ones.
+function keepStepsRising(rows) {
+  let factor = 1;
+  for (let index = rows.length - 2; index >= 0; index -= 1) {
+    const [steps, next] = [rows[index][STEPS] * factor, rows[index + 1][STEPS]];
+    if (steps > next) factor *= next / steps;
+    rows[index][STEPS] = Math.min(steps, next);
+  }
+}
+
 function drawCharts() {
+  keepStepsRising(past.figures);
   shown = columns();
   setText($("inputs"), inputs());
   if (past.status.budget_steps && $("steps").hidden) [$("steps").hidden, $("over").value] = [false, "steps"];

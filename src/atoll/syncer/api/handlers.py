@@ -166,14 +166,15 @@ class Handlers:
         body = await self._work(generate_latest, StatusCollector(await self._status()))
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
-    async def settings(self, _: Call) -> Result:
+    async def settings(self, call: Call) -> Result:
         """The settings that learners need."""
         run, log = self._driver.run, self._context.log
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
-        if run and run.state.sites and not run.state.step_size:  # as in a run of Atoll 0.4
+        if run and run.state.sites and not run.state.length.step_size:  # as in a run of Atoll 0.4
             plain["divide_batch"] = False  # it counts steps, whatever their rows
+        plain["is_guest"] = call.pass_.is_guest
         plain["conventions"] = (await self._work(self._files.read)).conventions
         return Result(body=msgspec.json.encode(plain))
 

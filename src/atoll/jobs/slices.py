@@ -1,12 +1,13 @@
-"""Gives a loop that Atoll doesn't know its slice of every batch (`core/syncer/loops.py`).
+"""Gives a loop that ends itself its slice of every batch (`core/syncer/loops.py`).
 
 The loader stays the script's own, and has as many batches as before. Only its iterator is given a
 wrapper around the batch sampler, which leaves out the other sites' rows before they are loaded:
 
     iter(loader) -> Draws -> batch sampler -> sampler
 
-Which loader trains is only known at the first step, so all are wrapped. Until then, and for every
-other loader, batches stay whole. All sites shuffle alike, so that their slices don't overlap.
+In an unedited loop, the training loader is only known at the first step, so all are wrapped. Until
+then, and for every other loader, batches stay whole. All sites shuffle alike, so that their slices
+don't overlap. A site that then gets no slices changes to an order of its own (`shuffle_apart`).
 """
 
 from __future__ import annotations
@@ -19,27 +20,24 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from statistics import median
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader, RandomSampler
 
 from atoll.core.changes import TURN_OFF
-from atoll.core.plans import WHOLE
-from atoll.integrations.trainers import is_stream, reseed_samplers, shuffle_per_learner
+from atoll.core.job import LEAST_ROWS, WHOLE
+from atoll.jobs.loaders import inner_loader, is_stream, reseed_samplers, shuffle_per_learner
 from atoll.learner import Learner
+from atoll.learner.join import forget_common_seed
 from atoll.protocol import site
 
-LEAST_ROWS = 2
-"""With one row, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
-LEAST_ROWS_WITH_BATCH_NORM = 8
-"""ResNet-50 loses a point with batches of 8, and eleven with batches of 2 (arXiv 1803.08494)."""
 TIMED_STEPS = range(20, 40)
 """The steps that are compared with the whole one. By then, prefetched batches are used up."""
 HARDLY_SHORTER = 0.9
@@ -55,6 +53,9 @@ CRASHED = (
 
 log = logging.getLogger("atoll.learner")
 _shuffled = WeakSet[DataLoader[Any]]()
+_alike = WeakKeyDictionary[DataLoader[Any], bool]()
+"""Those that all sites shuffle alike, each with whether we gave its sampler a generator."""
+_may_slice = True
 _num_shuffled = Counter[int]()
 """By the number of rows. Two loaders of one size need different orders."""
 _draws = WeakSet["Draws"]()
@@ -73,13 +74,16 @@ class Draws:
         self.drawn_s = 0.0
         """When it last drew a batch with gradients enabled."""
         self.is_used_up = False
+        self._left: Iterator[Any] = iter(())
+        self._num_drawn = 0
 
     def __len__(self) -> int:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[Any]:
-        self.is_used_up = False
-        for batch in self._batches:
+        self.is_used_up, self._left, self._num_drawn = False, iter(self._batches), 0
+        while (batch := next(self._left, None)) is not None:
+            self._num_drawn += 1
             if isinstance(batch, list) and torch.is_grad_enabled():
                 self.batch_rows, self.drawn_s = max(self.batch_rows, len(batch)), time.monotonic()
                 yield _slicers[-1].rows_of(batch, self) if _slicers else batch
@@ -87,42 +91,70 @@ class Draws:
                 yield batch
         self.is_used_up = True
 
+    def draw_anew(self) -> None:
+        """Take the rest of this epoch from a new order."""
+        self._left = islice(self._batches, self._num_drawn, None)
+
+    def remove(self) -> None:
+        """Give the loader its own batch sampler back."""
+        vars(self.loader)["batch_sampler"] = self._batches  # DataLoader forbids assigning it
+
+
+def keep_sliced(loader: DataLoader[Any]) -> Draws:
+    """Let all iterators of a known training loader be sliced."""
+    loader = inner_loader(loader)
+    _shuffle_alike(loader)
+    vars(loader)["batch_sampler"] = draws = Draws(loader)
+    return draws
+
 
 @contextmanager
 def watched(loader: DataLoader[Any]) -> Iterator[None]:
     """An iterator that is made in this block can be sliced later."""
+    if loader.num_workers or is_stream(loader):  # they take their random numbers along
+        forget_common_seed()
     _shuffle(loader)
-    own = loader.batch_sampler
-    if own is not None:
-        vars(loader)["batch_sampler"] = draws = Draws(loader)  # DataLoader forbids assigning it
-        _draws.add(draws)
+    if loader.batch_sampler is None:
+        yield
+        return
+    vars(loader)["batch_sampler"] = draws = Draws(loader)
+    _draws.add(draws)
     try:
         yield
     finally:
-        vars(loader)["batch_sampler"] = own
+        draws.remove()
 
 
-def training_draws() -> Draws | None:
-    """At a step: those of the loader that the loop reads. None if it reads none, or several."""
-    used = sorted((draws for draws in _draws if draws.drawn_s), key=lambda draws: draws.drawn_s)
-    if used and all(draws.is_used_up for draws in used[:-1]):
-        return used[-1]
-    return None
+def watched_draws() -> list[Draws]:
+    """Those that have drawn a batch for training, the latest last."""
+    return sorted((draws for draws in _draws if draws.drawn_s), key=lambda draws: draws.drawn_s)
 
 
-def least_rows_for(model: nn.Module) -> int:
-    """The smallest slice on which this model may train."""
-    has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in model.modules())
-    return LEAST_ROWS_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS
+@torch.enable_grad()
+def shuffle_apart() -> None:
+    """This site gets no slices, so it mustn't read the same batches as the others."""
+    global _may_slice
+    _may_slice = False
+    running = [draws for draws in watched_draws() if draws.loader in _alike]
+    while _alike:
+        loader, has_our_generator = _alike.popitem()
+        _shuffled.discard(loader)
+        if has_our_generator:
+            vars(loader.sampler)["generator"] = None
+    for draws in running:
+        _shuffle(draws.loader)
+        draws.draw_anew()
 
 
 class Slicer:
     """Slices the training batches. Call `stepped` after each step, beginning with the first."""
 
-    def __init__(self, learner: Learner, model: nn.Module, draws: Draws) -> None:
+    def __init__(
+        self, learner: Learner, model: nn.Module | None, loader: DataLoader[Any], least_rows: int
+    ) -> None:
         self._learner, self._model = learner, model
-        self._dataset, self._least_rows = draws.loader.dataset, least_rows_for(model)
-        self._modes = self._modes_now()
+        self._dataset, self._least_rows = loader.dataset, least_rows
+        self._modes: list[bool] = []
         self._stepped_s: list[float] = []
         self._has_sliced = False
         _slicers[:] = [self]
@@ -140,6 +172,8 @@ class Slicer:
     def stepped(self) -> None:
         """Time the first steps, and say if slices haven't made them shorter."""
         times_s = self._stepped_s
+        if not times_s:
+            self._modes = self._modes_now()
         if len(times_s) > TIMED_STEPS.stop:
             return
         times_s.append(time.monotonic())
@@ -157,7 +191,7 @@ class Slicer:
     def _modes_now(self) -> list[bool]:
         """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
         models = self._model if isinstance(self._model, nn.ModuleList) else [self._model]
-        return [model.training for model in models]
+        return [model.training for model in models if model is not None]
 
 
 def _shuffle(loader: DataLoader[Any]) -> None:
@@ -166,21 +200,30 @@ def _shuffle(loader: DataLoader[Any]) -> None:
         return
     _shuffled.add(loader)
     batch_rows = getattr(loader.batch_sampler, "batch_size", None) or 0
-    may_slice = os.environ.get(site.WHOLE_LOOP) == site.SLICED and batch_rows >= 2 * LEAST_ROWS
-    sampler = loader.sampler
-    if isinstance(sampler, RandomSampler) and sampler.generator is None:
-        seed = secrets.randbits(63)
-        if may_slice:
-            _num_shuffled[len(sampler)] += 1
-            rank = os.environ.get("RANK", "0")
-            seed = crc32(f"{os.environ[site.RUN_ID]}/{rank}/{_num_shuffled[len(sampler)]}".encode())
-        sampler.generator = torch.Generator().manual_seed(seed)
-    elif not torch.is_grad_enabled():
+    has_no_seed = _lacks_generator(loader)
+    if not (has_no_seed or torch.is_grad_enabled()):
         return  # it is for evaluation
-    elif may_slice and not is_stream(loader):
-        reseed_samplers(loader, crc32(os.environ[site.RUN_ID].encode()))
+    if _may_slice and batch_rows >= 2 * LEAST_ROWS and not is_stream(loader):
+        _alike[loader] = has_no_seed
+        _shuffle_alike(loader)
+    elif has_no_seed:
+        vars(loader.sampler)["generator"] = torch.Generator().manual_seed(secrets.randbits(63))
     else:
         shuffle_per_learner(loader, _seed_of_this_start())
+
+
+def _lacks_generator(loader: DataLoader[Any]) -> bool:
+    return isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None
+
+
+def _shuffle_alike(loader: Any) -> None:
+    """The seed depends on nothing but the loader, so sites agree however they were started."""
+    if not _lacks_generator(loader):
+        reseed_samplers(loader, 0)
+        return
+    _num_shuffled[len(loader.sampler)] += 1
+    words = f"{os.environ.get('RANK', '0')}/{_num_shuffled[len(loader.sampler)]}"
+    loader.sampler.generator = torch.Generator().manual_seed(crc32(words.encode()))
 
 
 def _seed_of_this_start() -> int:

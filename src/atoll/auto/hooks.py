@@ -2,6 +2,7 @@
 
 A known trainer gets Atoll's integration when it starts to train. Until one does, `AnyLoop` watches
 for an optimizer's step. A script that calls Atoll itself is left alone.
+Other packages add theirs with an entry point (`boot/sitecustomize.py`).
 
 These functions run in the middle of the library's import, so they import nothing until later.
 """
@@ -10,21 +11,18 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable
 from functools import cache
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from atoll.integrations.auto import own_files
+from atoll.guess.command import data_source
+from atoll.jobs import own_files
 from atoll.patching import wrap
 from atoll.protocol import site
 
-SECOND_TRAINING = (
-    "the command started a second training after the run was over. A run trains one model once: "
-    "give each training its own run, and its own `atoll run`"
-)
 _has_trainer = False
 """Whether a known trainer has started in this process."""
 _loop: Any = None
@@ -42,11 +40,12 @@ def watch_optimizers(torch: ModuleType) -> None:
         has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
         if _has_trainer or has_joined_itself:
             return own(loader)
-        from atoll.integrations.auto.slices import watched
+        from atoll.jobs.slices import watched
 
         with watched(loader):
             return own(loader)
 
+    os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
     _pass_on_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
@@ -62,7 +61,7 @@ def _watch_backward(autograd: ModuleType) -> None:
 
     @cache
     def updates() -> Any:
-        from atoll.integrations.auto.no_optimizer import UpdatesByHand
+        from atoll.auto.no_optimizer import UpdatesByHand
 
         return UpdatesByHand()
 
@@ -113,10 +112,10 @@ def watch_engines(module: ModuleType) -> None:
 def _any_loop() -> Any:
     global _loop
     if _loop is None:
-        from atoll.integrations.auto.any_loop import AnyLoop
+        from atoll.auto.any_loop import AnyLoop
 
         if not _has_learner():
-            _refuse_second_training()
+            site.refuse_second_training()
         _loop = AnyLoop()
     return _loop
 
@@ -145,8 +144,8 @@ def join_transformers(module: ModuleType) -> None:
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
 
-        own_files.note_if_moved(str(trainer.args.output_dir))
         continue_curves(trainer, os.environ[site.CURVE])
+        own_files.note_if_moved(str(trainer.args.output_dir))
         if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
 
@@ -170,8 +169,9 @@ def join_lightning(module: ModuleType) -> None:
 
 def join_torchtitan(module: ModuleType) -> None:
     """Make torchtitan's `Trainer` a learner. Versions before 0.4 count as unknown loops."""
-    if not hasattr(module.Trainer, "engine_cls"):
-        return
+    version = re.findall(r"\d+", getattr(sys.modules["torchtitan"], "__version__", ""))
+    if [*map(int, version)] < [0, 4] and not hasattr(module.Trainer, "engine_cls"):
+        return  # a clone that isn't installed has no version
 
     def prepare(_: Any) -> None:
         from atoll.integrations.torchtitan import continue_curve
@@ -195,7 +195,6 @@ def _takes_over(callbacks: list[object], ours: type) -> bool:
     """A trainer is starting. Returns whether it needs Atoll's integration."""
     global _has_trainer
     _has_trainer = True
-    _refuse_second_training()
     return not _has_learner() and not any(isinstance(callback, ours) for callback in callbacks)
 
 
@@ -204,11 +203,6 @@ def _has_learner() -> bool:
 
     learner = current_learner()
     return learner is not None and not learner.is_closed
-
-
-def _refuse_second_training() -> None:
-    if any(event.kind == "over" for event in site.events_in(Path(os.environ[site.EVENTS]))):
-        site.refuse(SECOND_TRAINING)
 
 
 def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:

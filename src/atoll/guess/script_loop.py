@@ -24,6 +24,8 @@ from traceback import walk_stack, walk_tb
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from atoll.jobs.loaders import length_of
+
 LOOPS = (
     ast.For,
     ast.AsyncFor,
@@ -100,7 +102,7 @@ def read_loop() -> ScriptLoop | None:
     if not loops:
         return None
     trainers = frozenset(["step", *(frame.f_code.co_name for frame, _ in places)])
-    num_steps = math.prod(map(_length_of, collections))
+    num_steps = math.prod(map(length_of, collections))
     return ScriptLoop(frozenset(loops), trainers, num_steps or None)
 
 
@@ -185,11 +187,3 @@ def _value_of(expression: ast.expr, frame: FrameType) -> Any:
         case ast.Call(ast.Name(name), [argument], []) if name in FUNCTIONS:
             return FUNCTIONS[name](_value_of(argument, frame))
     raise ValueError(expression)
-
-
-def _length_of(collection: Any) -> int:
-    """0 if it has none."""
-    try:
-        return len(collection)
-    except (TypeError, NotImplementedError, OverflowError):
-        return 0

@@ -18,6 +18,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from atoll.jobs.loaders import inner_loader
+
 
 class OwnRowsFirst(IterableDataset[Any]):
     """A stream in this site's order. Its attributes, such as `set_epoch`, are the stream's."""
@@ -46,7 +48,8 @@ def divide_stream(loader: DataLoader[Any], seat: int, num_seats: int) -> None:
     """Make a loader read its stream in this site's order."""
     if num_seats == 1:
         return
-    owner: Any = getattr(loader, "base_dataloader", loader)  # inside accelerate's loader
+    owner = inner_loader(loader)
+    owner._iterator = None  # noqa: SLF001  # persistent workers have the old stream
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # it deals rows to the processes
         owner = owner.dataset
     stream = owner.dataset

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader
 
-from atoll.integrations.auto.script_loop import ScriptLoop, read_loop
+from atoll.guess.script_loop import ScriptLoop, read_loop
 
 HEAD = """
 def train():

@@ -1,81 +1,22 @@
-"""`attach`: turns a training loop into a learner, without changes inside the loop.
-
-A torch hook detects each optimizer step, so gradient accumulation and steps skipped by a GradScaler
-need no special handling. Another hook counts the tokens that go through the model. Tokens from a
-skipped step count towards the next one. The loop doesn't check whether the run is over, so the
-optimizer's hook ends it with an exception, `TrainingOver`.
-"""
+"""Hooks that observe a loop from outside: its optimizer's steps, and its model's forward passes."""
 
 from __future__ import annotations
 
-import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from atoll.learner.errors import LearnerOverError, TrainingOver, short_traceback
-from atoll.learner.join import join
-from atoll.learner.learner import Learner
-from atoll.learner.site_options import SiteOptions
+from atoll.learner import Learner, LearnerOverError
 from atoll.patching import not_copied
-from atoll.protocol.invite import Invite
 
-LAST_LINE = (
-    "the run is over, so the script exits here. To run the code after the loop too, use "
-    "`with atoll.attach(...):`"
-)
 IN_A_GRAPH = (
     "optimizer.step() is being captured in a CUDA graph, whose replays Atoll can't see: use "
     "atoll.join, and call learner.step() after each replay"
 )
-log = logging.getLogger("atoll.learner")
-
-
-@short_traceback
-def attach(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
-    *,
-    invite: str | Path | Invite = "",
-    name: str = "",
-    tokenizer: Any = None,
-    options: SiteOptions | None = None,
-) -> Learner:
-    """Turn the training loop that follows into a learner. The loop itself is unchanged.
-
-    Call it right before the loop, with the same model object that the loop calls. If you have
-    several models, as in a GAN, pass them as one `nn.ModuleList`. If you have several optimizers,
-    list them in the order in which they step. `tokenizer` is included when the model is exported.
-    The other arguments are the same as for `join`.
-
-    Use it in a `with` block. When the run is over, the block ends, and the script continues after
-    it. Without `with`, the script exits with code 0 at that point, unless it catches
-    `KeyboardInterrupt`. If the loop ends before the run does, the learner sends its remaining work
-    when the block ends.
-
-    If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
-    """
-    options = options or SiteOptions()
-    learner = join(model, optimizer, invite=invite, name=name, tokenizer=tokenizer, options=options)
-    forwards = Forwards(learner)
-    is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
-    called = list(model.children()) if is_list else [model]
-    for module in called:
-        forwards.watch(module)
-
-    def report_step() -> None:
-        if not learner.step(tokens=forwards.end_step(), loss=forwards.loss):
-            if not learner.is_in_block:
-                log.warning(LAST_LINE)
-            raise TrainingOver
-
-    after_each_step(learner, report_step)
-    return learner
 
 
 def after_each_step(learner: Learner, report_step: Callable[[], None]) -> None:

@@ -4,8 +4,8 @@
      └ trl sft            every Python process loads a hook at its start         `boot/`
         └ torchrun
            └ python       imports a trainer, which gets Atoll's callback         `hooks.py`
-                          or steps an optimizer, which is found with its model   `any_loop.py`
-                          and with its loop, whose end gets the final model      `last_lines.py`
+                          or steps an optimizer, and its job is guessed          `any_loop.py`
+                          and the lines after its loop get the final model       `last_lines.py`
                           or trains without an optimizer, and is stopped         `no_optimizer.py`
 
 The learner and the supervisor talk past the launchers between them (`protocol/site.py`). A command

@@ -1,8 +1,8 @@
 """Lets the lines after an unknown loop, such as a test and `torch.save`, use the run's final model.
 
-The script's first evaluation or save after its loop waits for the run's end. That needs `atoll up`,
-under which the run ends with the loops, and a single process: of several, often only one evaluates
-or saves, but all have to leave together. If the run ends before the loop, the script is ended.
+The script's first evaluation or save after its loop waits for the run's end. That needs a run which
+ends with its loops, and a single process: of several, often only one evaluates or saves, but all
+have to leave together. If the run ends before the loop, the script is ended.
 """
 
 from __future__ import annotations
@@ -12,25 +12,21 @@ import logging
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import torch
 from torch import nn
 
-from atoll.core.reasons import ENDED
-from atoll.integrations.auto.own_files import warn_if_shared
-from atoll.integrations.auto.script_loop import ScriptLoop
-from atoll.learner import Learner, join
+from atoll.guess.script_loop import ScriptLoop
+from atoll.jobs.final_model import await_end, install_final_model
+from atoll.jobs.own_files import warn_if_shared
+from atoll.learner import Learner, SiteOptions
 from atoll.learner.errors import TrainingOver
-from atoll.learner.learning_rate import set_current
-from atoll.links.endpoint import find_invite
+from atoll.learner.join import LocalModel
 from atoll.patching import not_copied, wrap
 from atoll.protocol import site
-from atoll.runs.watcher import announce_final_loss, fetch_status, tell_done
 
-POLL_S = 1.0
 CUT_OFF = (
     "the run is over, so the command is ended here, and its last lines don't run. Get the model "
     "with `atoll export`"
@@ -56,11 +52,11 @@ class LastLines:
         self._is_settled = False
         """Whether it is decided which model the last lines get."""
 
-    def watch(self, models: Sequence[nn.Module]) -> None:
+    def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Look out for the first evaluation or save after the loop."""
         atexit.register(self._warn_if_not_merged)  # this runs before the learner's own handler
         has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
-        if has_ranks or not site.is_under_up():
+        if has_ranks or not may_wait:
             return
         atexit.register(self._finish_if_last_lines_failed)
         for model in models:
@@ -113,20 +109,9 @@ class LastLines:
         learner.close()
         if has_own_result:
             return
-        self._await_end()
-        os.environ.pop(site.MUST_TRAIN, None)  # it has trained
-        join(self._model).close()  # whoever joins after the end gets the final model
-        set_current(learner)  # or `AnyLoop` would think that the script has joined by itself
+        install_final_model(learner, LocalModel(self._model, (), None, None), "", SiteOptions())
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
-
-    def _await_end(self) -> None:
-        name, invite = self._learner.name, find_invite(os.environ[site.INVITE])
-        log.info("the loop has ended: waiting for the other sites, and for the final model")
-        while fetch_status(invite).get("phase") != ENDED:
-            tell_done(invite, name)
-            announce_final_loss(invite, name)  # so that the syncer waits for us
-            time.sleep(POLL_S)
 
     def _finish_if_last_lines_failed(self) -> None:
         """A mistake after the loop mustn't make `atoll run` start the whole loop again."""
@@ -136,7 +121,7 @@ class LastLines:
         # An error with a context may come from a handler for one inside the loop.
         if error.__context__ is None and self._loop.was_behind_at(error):
             self._learner.close()
-            self._await_end()
+            await_end(self._learner, "")
             site.tell("over")
 
     def _warn_if_not_merged(self) -> None:

@@ -38,14 +38,22 @@ OUTPUT_OPTION = re.compile(r"--(out|output|save)([_-]?(dir|folder|path))?")
 
 log = logging.getLogger("atoll.learner")
 _moved: dict[str, str] = {}
-"""What to say about each folder that `own_folder` has chosen."""
+"""What to say about each folder that was chosen in place of the wanted one."""
 _remarks: list[str] = []
 _shared: list[Path] = []
 """The file that was warned of. One is enough."""
 
 
 def own_folder(wanted: str) -> str:
-    """The folder that this site may write to."""
+    """The output folder that this site may write to. It differs from the wanted one if `atoll up`
+    has started another site on this machine that writes there.
+    """
+    folder = _claimed_folder(wanted)
+    note_if_moved(folder)
+    return folder
+
+
+def _claimed_folder(wanted: str) -> str:
     if site.CLAIMS not in os.environ or "://" in wanted:
         return wanted
     name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
@@ -77,7 +85,7 @@ def note_options() -> None:
 
 
 def remarks() -> str:
-    """What is special about this site's files, for its `SitePlan`."""
+    """What is special about this site's files, for its `Plan`."""
     return "; ".join(dict.fromkeys(_remarks))[:LONGEST_REMARK]
 
 
@@ -145,7 +153,7 @@ def separate_arguments(args: Any) -> None:
     if site.KEEPS_OFF_HUB in os.environ and args.push_to_hub:
         args.push_to_hub = False
         _remarks.append(FIRST_PUSHES)
-    own = own_folder(wanted)
+    own = _claimed_folder(wanted)
     if own != wanted:
         args.output_dir = own
         if args.push_to_hub:  # by default, the repository is named after the folder

@@ -1,0 +1,166 @@
+"""Joins a run from a training loop that Atoll knows nothing about. This is a best effort.
+
+An optimizer's first step shows that training has begun, and which parameters are trained. The model
+and the job are guessed then (`atoll.guess`), and from there on the loop is a `Site` like any other.
+
+A loop may have several optimizers, as in a GAN. Their updates are skipped until each has stepped
+once. Then the last one is known, after whose step it is safe to install new weights, and the model
+joins as it was initialised.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from atoll.auto.last_lines import LastLines
+from atoll.core.scaling import RATE
+from atoll.guess.loop import guess_loop
+from atoll.guess.model import all_of, models_of, trained_by
+from atoll.jobs import own_files
+from atoll.jobs.forwards import after_each_step
+from atoll.jobs.site import Site
+from atoll.jobs.slices import Slicer, shuffle_apart
+from atoll.learner import JoinError, Learner, SiteOptions
+from atoll.learner.join import terms_of
+from atoll.learner.learning_rate import current_learner
+from atoll.learner.scaled_steps import rate_of
+from atoll.protocol import site
+
+MAX_SKIPPED = 20
+"""How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
+FOUND = (
+    "found %s, trained by %s. What the script tests or saves inside its loop includes work that "
+    "isn't merged yet"
+)
+OWN_LENGTH = (
+    "the run has a length of its own (--steps). If it ends before this loop does, the script is "
+    "ended there: its schedule is cut off, and its last lines won't run"
+)
+BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
+
+log = logging.getLogger("atoll.learner")
+
+
+class _GuessedSite(Site):
+    def __init__(self, guesses: str) -> None:
+        super().__init__()
+        self._guesses = guesses
+
+    def _counted_tokens(self) -> int:
+        """A loop may never call the model as a whole. Then every step counts the same."""
+        return super()._counted_tokens() or 1
+
+
+class AnyLoop:
+    """Watches the steps of all optimizers in this process."""
+
+    def __init__(self) -> None:
+        self._learner: Learner | None = None
+        self._last_lines: LastLines | None = None
+        self._trained: dict[Optimizer, set[int]] = {}
+        """The parameters of each optimizer that has stepped, in the order of their first steps."""
+        self._num_skipped = 0
+
+    @property
+    def is_ours(self) -> bool:
+        """False if the script has joined by itself."""
+        return current_learner() is self._learner
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Join, once all optimizers are known."""
+        if not self.is_ours or (self._learner is not None and optimizer in self._trained):
+            return
+        trained = trained_by(optimizer)
+        if not trained:
+            return  # it optimizes something else, such as an adversarial input
+        if self._learner is not None:
+            site.refuse(
+                f"the command began to train with a second {type(optimizer).__name__}, which "
+                f"isn't part of the run. A run trains one model once. {BY_HAND}"
+            )
+        self._trained[optimizer] = trained
+        self._num_skipped += 1
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None  # so that this step changes nothing
+        is_waiting = any(
+            other not in self._trained and trained_by(other) for other in all_of(Optimizer)
+        )
+        if not is_waiting or self._num_skipped >= MAX_SKIPPED:
+            self._join()
+
+    def before_forward(self, engine: Any) -> None:
+        """Join with a DeepSpeed engine that is about to train, unless it has no ZeRO."""
+        is_first = self.is_ours and self._learner is None and torch.is_grad_enabled()
+        if is_first and engine.zero_optimization():
+            self._take_part([engine.optimizer], engine.module)
+
+    def before_processes_part(self) -> None:
+        """Leave now, because the remaining work can't be sent without the process group."""
+        if self._last_lines is not None and sys.exception() is None:
+            self._last_lines.leave()
+
+    def _join(self) -> None:
+        working = dict(self._trained)
+        for optimizer, own in self._trained.items():
+            of_others = [ids for other, ids in working.items() if other is not optimizer]
+            if own <= set[int]().union(*of_others):  # a wrapper, which steps before its workers
+                del working[optimizer]
+        self._take_part(list(working))
+
+    def _take_part(self, optimizers: list[Optimizer], known_model: nn.Module | None = None) -> None:
+        try:
+            self._guess_and_join(optimizers, known_model)
+        except JoinError as error:  # the script might catch it, and train on alone
+            raise SystemExit(f"atoll: {error}") from None
+
+    def _guess_and_join(self, optimizers: list[Optimizer], known_model: nn.Module | None) -> None:
+        corrections = terms_of("", "", SiteOptions()).job
+        try:
+            is_known = known_model is not None and not corrections.model
+            models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
+            guessed = guess_loop(models, corrections)
+        except LookupError as error:
+            site.refuse(f"{error}. {BY_HAND}")
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        own_files.note_options()
+        ours = _GuessedSite(guessed.words)
+        assignment = ours.assign(guessed.job)
+        if assignment.reading != "sliced":
+            shuffle_apart()
+        learner = self._learner = ours.join(model, optimizers)
+        if learner.data_group.group == 0:
+            log.warning(FOUND, _names(models), _names(optimizers))
+            if not assignment.ends_itself:
+                log.warning(OWN_LENGTH)
+        last_lines = self._last_lines = LastLines(learner, model, guessed.script)
+        ends_run = assignment.ends_itself or site.is_under_up()
+        last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
+        for watched in models:
+            ours.watch(watched)
+        slicer = None
+        if guessed.loader is not None and assignment.reading == "sliced":
+            slicer = Slicer(learner, model, guessed.loader, guessed.job.least_rows)
+            atexit.register(slicer.warn_if_crashed)
+
+        def report_step() -> None:
+            learner.show(**{RATE: max(map(rate_of, optimizers))})
+            if not ours.step(applied=not self._num_skipped):
+                last_lines.run_has_ended()
+            self._num_skipped = 0
+            if slicer:
+                slicer.stepped()
+
+        after_each_step(learner, report_step)
+
+
+def _names(things: Iterable[object]) -> str:
+    return " and ".join(type(thing).__name__ for thing in things)

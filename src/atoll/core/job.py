@@ -1,0 +1,244 @@
+"""A `Job` states facts about a training. An `Assignment` says what one site of a run does with it.
+
+`assign` leads from the first to the second, for every way of joining a run. It only knows the job
+and the run's settings, so the same facts always give the same training. For a config with batches
+of 8, an accumulation of 4 and 100 steps:
+
+    sites   accumulation   rows in a step   steps, if this site had to do them all
+    1       4              32               100
+    2       2              16               200
+    3       2              16               200     3 doesn't divide 4
+    4       1              8                400
+
+The syncer adds what changes while the run goes on: the factor for the learning rate
+(`syncer/scaling.py`), a loop's slice (`syncer/loops.py`), and the rows (`syncer/leases.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, TypeVar
+
+from atoll.core.settings import LARGEST_BUDGET, Training
+
+T = TypeVar("T")
+LEAST_ROWS = 2
+"""With one row, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
+
+BatchRule = Literal[
+    "divided",
+    "sliced",
+    "alone",
+    "turned_off",
+    "reinforcement",
+    "offloaded",
+    "fixed",
+    "no_divisor",
+    "own_length",
+    "guest",
+    "no_loader",
+    "too_small",
+]
+"""The first two make a batch smaller. The others are reasons for leaving it whole."""
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    """What a training reads. `atoll.data_of` fills this in from a `DataLoader`. 0 means unknown."""
+
+    batch_size: int = 0
+    """The rows in a batch of one process. For a stream, this may count tokens instead."""
+    num_batches: int = 0
+    """The batches that one process reads in an epoch."""
+    num_rows: int = 0
+    """The size of the data set."""
+    order: Literal["unknown", "shuffled", "sampled", "stream"] = "unknown"
+    """`shuffled` if an epoch is simply all rows in a random order, so that the run can choose them.
+    `sampled` if they are chosen in any other way. A `stream` can only be read row after row."""
+    digest: str = ""
+    """Of the size and a few rows. Empty for a stream, and for rows that Atoll can't read."""
+    is_stable: bool = True
+    """False if reading those rows again gave another digest, as with some augmentations."""
+    source: str = ""
+    """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
+
+    def differs_from(self, other: Data) -> bool:
+        """Whether these are known to be different data sets."""
+        are_comparable = self.is_stable and other.is_stable and self.digest and other.digest
+        return self.num_rows != other.num_rows or bool(
+            are_comparable and self.digest != other.digest
+        )
+
+    def is_named_apart_from(self, other: Data) -> bool:
+        """Whether the two commands name different data."""
+        return bool(self.source and other.source and self.source != other.source)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What a training would do on this machine without Atoll. Leave out what you don't know."""
+
+    data: Data = Data()
+    """What it reads."""
+    accumulation: int = 1
+    """The batches in one optimizer step."""
+    steps: int = 0
+    """Its length in optimizer steps. Give either this or `epochs`."""
+    epochs: float = 0.0
+    """Its length in passes over the data. This needs `data.num_batches`."""
+    training: Training = "supervised"
+    """`reinforcement` if it trains on the model's own samples. That keeps its batch and rate."""
+    replicas: int = 0
+    """How many of the site's processes read batches of their own. By default all do, apart from
+    those in `SiteOptions.same_data`."""
+    is_offloaded: bool = False
+    """Whether its optimizer runs on the CPU beside a GPU, so that more steps would cost much."""
+    has_fixed_accumulation: bool = False
+    """Whether the trainer can't be given another accumulation."""
+    ends_itself: bool = False
+    """Whether the loop has to run to its own end, and can't be stopped or made longer. Then `steps`
+    may be an estimate, and the site trains on a slice of every batch."""
+    least_rows: int = LEAST_ROWS
+    """The smallest such slice on which the model may train."""
+    learning_rate: float = 0.0
+    """The config's. By default, that of the optimizer."""
+    clipping: float = 0.0
+    """The limit on the norm of the gradients; 0 if there is none. Atoll only compares it."""
+    optimizer: Literal["unknown", "adam", "sgd"] = "unknown"
+    """Atoll looks at a torch optimizer itself. Name any other if you apply `Learner.scaled`."""
+    steps_done: int = 0
+    """The steps in the checkpoint from which it resumes. See `Site.join`."""
+
+    def steps_with(self, accumulation: int) -> int:
+        """Its length in steps with this accumulation, which divides its own."""
+        if self.epochs:  # an epoch's last step may have fewer batches
+            steps = math.ceil(self.epochs * math.ceil(self.data.num_batches / accumulation))
+        else:
+            steps = self.steps * (self.accumulation // accumulation)
+        return min(LARGEST_BUDGET, steps)
+
+    @property
+    def total_steps(self) -> int:
+        """Its length in steps, however that is given; 0 if it has none."""
+        return self.steps_with(self.accumulation)
+
+
+@dataclass(frozen=True, slots=True)
+class RunRules:
+    """What `assign` has to know about a run."""
+
+    num_sites: int = 1
+    """How many sites the run began with."""
+    divide_batch: bool = True
+    """The setting of that name."""
+    has_length: bool = False
+    """Whether the user has given the run a length of its own, as with `--steps`."""
+    is_guest: bool = False
+    """Whether this site is a guest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """What this site does with its job."""
+
+    accumulation: int = 1
+    """The batches in one of this site's steps. The trainer has to use this in place of its own."""
+    division: int = 1
+    """So many of this site's steps have the rows of one step of the job. The docs call it b."""
+    step_size: int = 0
+    """The rows in one of this site's steps, in all its processes; 0 if that is unknown."""
+    steps: int = 0
+    """The steps that it would take if no other site helped. The run usually ends sooner."""
+    batch: BatchRule = "alone"
+    """`divided` or `sliced`, or else why the batch stays whole."""
+    reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
+    """How `Site.share` keeps the sites from reading the same rows: by an order of its own, by rows
+    that the run hands out, by every M-th row of a stream, or by a slice of every batch."""
+    scales_rate: bool = True
+    """Whether the run may scale the learning rate. It only does so for a fine-tune."""
+    ends_itself: bool = False
+    """Whether the run waits for the loop's own end. Otherwise the run ends the loop."""
+
+
+def assign(job: Job, run: RunRules) -> Assignment:
+    """What a site with this job does in this run. This is a pure function."""
+    batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
+    division = division_of(job.accumulation, run.num_sites) if batch == "divided" else 1
+    accumulation = job.accumulation // division
+    reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
+    if batch == "sliced":
+        reading = "sliced"
+    elif job.data.order == "shuffled" and not job.ends_itself:
+        reading = "leased"
+    elif job.data.order == "stream" and not job.ends_itself:
+        reading = "interleaved"
+    return Assignment(
+        accumulation=accumulation,
+        division=division,
+        step_size=job.data.batch_size * max(1, job.replicas) * accumulation,
+        steps=job.steps_with(accumulation),
+        batch=batch,
+        reading=reading,
+        scales_rate=job.training == "supervised",
+        ends_itself=job.ends_itself and not run.has_length,
+    )
+
+
+def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
+    if run.num_sites == 1:
+        return "alone"
+    if not run.divide_batch:
+        return "turned_off"
+    if job.training == "reinforcement":  # GRPO generates once for all the batches of a step
+        return "reinforcement"
+    if job.is_offloaded:
+        return "offloaded"
+    if job.has_fixed_accumulation:
+        return "fixed"
+    return "divided" if division_of(job.accumulation, run.num_sites) > 1 else "no_divisor"
+
+
+def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
+    if run.has_length:
+        return "own_length"
+    if run.is_guest:
+        return "guest"
+    if not run.divide_batch:
+        return "turned_off"
+    if job.training == "reinforcement":
+        return "reinforcement"
+    if job.data.order in ("unknown", "stream"):
+        return "no_loader"
+    return "sliced" if job.data.batch_size >= 2 * job.least_rows else "too_small"
+
+
+def division_of(accumulation: int, num_sites: int) -> int:
+    """b: the largest divisor of a config's accumulation that doesn't exceed the number of sites."""
+    return max(b for b in range(1, num_sites + 1) if accumulation % b == 0)
+
+
+class BatchSlice(NamedTuple):
+    """A site's part of every batch, from 0 to 1."""
+
+    start: float = 0.0
+    stop: float = 1.0
+
+    @property
+    def size(self) -> float:
+        """Its share of a batch."""
+        return self.stop - self.start
+
+    def of(self, batch: Sequence[T], least_rows: int) -> Sequence[T]:
+        """Its rows. An even batch has even slices, because mixup pairs its rows."""
+        num_pairs = len(batch) // 2
+        start = 2 * round(self.start * num_pairs)
+        stop = len(batch) if self.stop == 1 else 2 * round(self.stop * num_pairs)
+        if stop - start < least_rows:  # the short last batch of an epoch
+            start = max(0, min(start, len(batch) - least_rows))
+            stop = start + least_rows
+        return batch[start:stop]
+
+
+WHOLE = BatchSlice()

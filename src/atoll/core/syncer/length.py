@@ -1,0 +1,350 @@
+"""How long a run is. It is never longer than its config, unless the user has said so.
+
+A run file may give a length. Otherwise the run is as long as its *founders'* jobs would be on one
+machine. Those are the first M trusted sites, as far as they come while the run waits for them. Of
+their jobs, the one that reads the most rows wins. With M = 2, and 40 steps in every config:
+
+    who joins   rows in a step   its role   the run's length
+    a           8                founds     320 rows
+    b           16               founds     640
+    c           64               follows    640     it takes fewer steps
+    b again     16               edits      1,280   if the user has changed b's config to 80 steps
+
+**Epochs add up over the sites' own data, if the user has said that they have their own**: with the
+setting `data`, or with commands that name different data. Three epochs, for example:
+
+    who joins   its command names   its data   its role   the run's length
+    a           reefs.jsonl         800 rows   founds     2,400 rows
+    b           deserts.jsonl       400        founds     3,600
+    c           reefs.jsonl         800        follows    3,600   the same data counts once
+    d           moors.jsonl         100        adds       3,900
+    e           reefs.jsonl         799        is refused         see `undeclared`
+
+**There are two kinds of length.** A `Budget` is a count, at which the run ends its loops. With
+`WholeLoops`, the loops end the run, and the length is only an estimate for showing progress.
+
+**The unit** is tokens if the run file says so, and otherwise rows. If the first site doesn't say
+how many rows its steps have, all steps count as one. The unit never changes, because the log has
+amounts in it. People are shown steps of the largest founder's config (`in_config_steps`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from atoll.core.arithmetic import total
+from atoll.core.events import NEVER
+from atoll.core.job import WHOLE, BatchSlice, Job
+from atoll.core.plans import Plan
+from atoll.core.reasons import Reason
+from atoll.core.settings import LARGEST_BUDGET, RunSettings
+
+DataRule = Literal["auto", "own", "same", "as_in_0_5"]
+FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
+"""What a trusted site's job does to the length when the site joins."""
+FIRST, ON_TIME, LATE = "first", "on_time", "late"
+"""When a site has begun its whole loop, compared with the others."""
+
+NO_LENGTH = Reason(
+    "no_length",
+    "this run takes its length from its sites, but this training loop doesn't tell Atoll one. Pass "
+    "steps or epochs to atoll.attach, or give the run a length: --steps on the command line that "
+    "creates it, or budget_steps in its run file",
+)
+NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted site has joined")
+OTHER_DATA = (
+    "{} and {} have different data: {}. If each site is meant to have its own, so that their "
+    'epochs add up, set data = "own" under [run], and restart the syncer. Otherwise give them the '
+    "same files, and a seed for any split or shuffle. If the difference doesn't matter, set "
+    'data = "same" under [run]'
+)
+ALL_TRAINED = "the run's data is trained"
+ALL_FINISHED = "the training has finished at every site"
+"""Why a run ends whose loops have all ended by themselves, as with early stopping."""
+
+
+class Budget:
+    """The run ends when its length is trained. Every step of every site counts in full."""
+
+    def limit(self, length: int) -> int:
+        """The progress at which the sites are stopped; 0 if they never are."""
+        return length
+
+    def share_of(self, name: str) -> float:
+        """The part of a step of the run that this site does, when it takes a step."""
+        return 1.0
+
+    @property
+    def divides_work(self) -> bool:
+        """Whether a site does less than it would alone."""
+        return True
+
+
+@dataclass(slots=True)
+class WholeLoops:
+    """The run ends when its sites' loops have. It has the methods of `Budget`. See `loops.py`."""
+
+    on_time: list[str] = field(default_factory=list)
+    late: list[str] = field(default_factory=list)
+    finished: list[str] = field(default_factory=list)
+    began_s: float = -NEVER
+    """When the last site that was on time joined."""
+    crew: list[str] = field(default_factory=list)
+    """The sites that divide each batch, in the order of their `slices`."""
+    slices: list[BatchSlice] = field(default_factory=list)
+    """After the crew's come those that are kept for sites which haven't joined yet."""
+
+    def limit(self, length: int) -> int:
+        """See `Budget`."""
+        return 0
+
+    def share_of(self, name: str) -> float:
+        """See `Budget`."""
+        if name not in self.crew:
+            return 1 / max(1, len(self.slices or self.on_time))
+        return self.slice_of(name).size / math.fsum(part.size for part in self.slices)
+
+    @property
+    def divides_work(self) -> bool:
+        """See `Budget`."""
+        return bool(self.crew)
+
+    def slice_of(self, name: str) -> BatchSlice:
+        """A site's part of each batch."""
+        return self.slices[self.crew.index(name)] if name in self.crew else WHOLE
+
+
+BUDGET = Budget()
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """What `Length.role_of` has to know about the rest of the run when a trusted site joins."""
+
+    is_founding: bool
+    has_ended: bool
+    is_alone: bool
+    """Whether no other trusted site is training."""
+    before: Plan | None
+    """The site's plan in its last life."""
+
+
+@dataclass(slots=True)
+class Length:
+    """A run's length. Only records change it, through `follow` and `begin_loop`."""
+
+    plans: dict[str, Plan] = field(default_factory=dict)
+    """Those that count, by site."""
+    founders: list[str] = field(default_factory=list)
+    founded_s: float = 0.0
+    """When the last founder joined, or training began if that was later."""
+    data: DataRule = "auto"
+    """What the user has said about the sites' data. Atoll 0.5 added up any that differed."""
+    step_size: int = 0
+    """The rows in the largest step of a founder; 0 if all steps count as one."""
+    config_step_size: int = 1
+    """The same for the largest step of a config, before its batch was divided."""
+    planned: int = 0
+    """What the plans come to."""
+    adds_up: bool = False
+    """Whether that has epochs over more than one data set."""
+    resumed: int = 0
+    """How much of it the first site's checkpoint had already trained."""
+    extra: int = 0
+    """How much longer the run is: for unlike data that was behind, or loops that began again."""
+    has_whole_loops: bool = False
+    loops: WholeLoops = field(default_factory=WholeLoops)
+
+    # ------------------------------------------------------------ how long the run is
+
+    def kind(self, run: RunSettings) -> Budget | WholeLoops:
+        """How the run ends."""
+        return self.loops if self.has_whole_loops and not run.budget else BUDGET
+
+    def total(self, run: RunSettings) -> int:
+        """How much this run has to train; 0 until it has a length."""
+        asked = self._asked(run)
+        return asked - self.skipped(run) + self.extra if asked else 0
+
+    def limit(self, run: RunSettings) -> int:
+        """The progress at which the sites are stopped; 0 if they aren't."""
+        return self.kind(run).limit(self.total(run))
+
+    def skipped(self, run: RunSettings) -> int:
+        """What an earlier run or a checkpoint has done. It is no part of `total`, or of what is
+        spent. Learners and people get it added to both, so that schedules go on where they were.
+        """
+        asked = self.kind(run).limit(self._asked(run))  # whole loops start from their beginning
+        if run.done_before or run.budget:
+            return int(run.share_skipped * asked)
+        return max(0, min(self.resumed, asked - 1))
+
+    def _asked(self, run: RunSettings) -> int:
+        given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
+        return given or self.planned
+
+    def size_of(self, step_size: int) -> int:
+        """How much a step with so many rows counts. If they are unknown, as much as the largest."""
+        return (step_size or self.step_size) if self.step_size else 1
+
+    def worth_of(self, name: str, plan: Plan | None, run: RunSettings) -> float:
+        """How much a site's step counts. Its loop may only do a part of each step."""
+        size = self.size_of(plan.assignment.step_size if plan else 0)
+        return self.kind(run).share_of(name) * size
+
+    def in_config_steps(self, amount: int, run: RunSettings) -> int:
+        """A part of the length as people see it: in tokens, or in steps of the largest config."""
+        return amount if run.unit == "tokens" else round(amount / self.config_step_size)
+
+    # ------------------------------------------------------------ who may change it
+
+    def undeclared(
+        self, name: str, job: Job, others: Mapping[str, Job], run: RunSettings
+    ) -> Reason | None:
+        """Why a site can't join these others: its epochs are over other data, which the user hasn't
+        declared. Adding them up could double the run, and counting them once would skip rows.
+        """
+        if run.budget or run.data_rule != "auto" or self.data != "auto" or not job.epochs:
+            return None
+        for other_name, other in others.items():
+            ours, theirs = job.data, other.data
+            if other.epochs and ours.differs_from(theirs) and not ours.is_named_apart_from(theirs):
+                how = f"{theirs.num_rows:,} rows at {other_name}, but {ours.num_rows:,} at {name}"
+                if ours.num_rows == theirs.num_rows:
+                    how = f"both have {ours.num_rows:,} rows, but other ones, or in another order"
+                return Reason("other_data", OTHER_DATA.format(other_name, name, how))
+        return None
+
+    def role_of(self, name: str, plan: Plan | None, now: Situation, run: RunSettings) -> str:
+        """What this site's plan does to the length."""
+        if now.is_founding:
+            return FOUNDS
+        if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
+            return FOLLOWS
+        if self._is_edited(plan.job, now):
+            may_edit = not now.has_ended or self._with(name, plan, EDITS, run) > self.planned
+            return EDITS if may_edit else FOLLOWS
+        is_known = name in self.plans and not plan.job.data.differs_from(self.plans[name].job.data)
+        if now.has_ended or is_known or not plan.job.epochs:
+            return FOLLOWS
+        keys = _data_keys(self.plans | {name: plan}, self._data_after(run.data_rule))
+        return FOLLOWS if keys.pop(name) in keys.values() else ADDS
+
+    def _is_edited(self, job: Job, now: Situation) -> bool:
+        """Whether the user has changed the config. A site that comes to others with another length
+        doesn't show that, and neither does a machine with a larger batch.
+        """
+        if now.before is None:
+            lengths = [_length_in(plan.job) for plan in self.plans.values()]
+            return now.is_alone and _length_in(job) not in lengths
+        has_new_rows = bool(job.epochs) and job.data.differs_from(now.before.job.data)
+        return _length_in(job) != _length_in(now.before.job) or (has_new_rows and now.is_alone)
+
+    def _with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
+        """What would be planned."""
+        trial = replace(self, plans=dict(self.plans))
+        trial.follow(name, plan, role, run.data_rule, self.founded_s)
+        return trial.planned
+
+    def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
+        """Whether the run may become longer, so that this site's data gets its share."""
+        if name in self.founders or self._data_after(run.data_rule) in ("own", "as_in_0_5"):
+            return True
+        known = [other.job.data for other in self.plans.values()]
+        return plan is not None and any(map(plan.job.data.is_named_apart_from, known))
+
+    # ------------------------------------------------------------ records
+
+    def follow(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
+        """A trusted site has joined. `data` is the run's `data_rule` at that time."""
+        self.data = self._data_after(data)
+        if role == FOLLOWS:
+            return
+        plan = plan or Plan()
+        is_first, share_resumed = not self.founders, self.resumed / max(1, self.planned)
+        self.plans[name] = self._at_size_of_run(name, plan) if role == EDITS else plan
+        if role == FOUNDS:
+            self.founders, self.founded_s = sorted({*self.founders, name}), now_s
+        if role == FOUNDS and (is_first or self.step_size):
+            assignments = [other.assignment for other in self.plans.values()]
+            self.step_size = max(each.step_size for each in assignments) or self.step_size
+            sizes = (each.step_size * each.division for each in assignments)
+            self.config_step_size = max(1, self.step_size, *sizes)
+        self._add_up()
+        if is_first:  # the run begins with this site's weights
+            share_resumed = plan.job.steps_done / max(1, plan.job.total_steps)
+        if role == FOUNDS:
+            self.resumed = round(min(1.0, share_resumed) * self.planned)
+
+    def _data_after(self, rule: str) -> DataRule:
+        """Taking the setting away again mustn't shorten the run."""
+        if "as_in_0_5" in (rule, self.data):
+            return "as_in_0_5"
+        return "own" if rule == "own" else "same" if rule == "same" else self.data
+
+    def _at_size_of_run(self, name: str, plan: Plan) -> Plan:
+        """A new number of steps means steps of the size that they had before."""
+        if plan.job.epochs or plan.job.ends_itself:
+            return plan
+        sized = replace(plan.assignment, step_size=self.config_step_size, division=1)
+        if name in self.plans:
+            sized = self.plans[name].assignment
+        return replace(plan, assignment=replace(sized, steps=plan.job.steps * sized.division))
+
+    def _add_up(self) -> None:
+        """Work out what the plans come to. A trainer has no end of its own, so one is enough to
+        make the run a `Budget`.
+        """
+        loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
+        counted = {
+            name: plan
+            for name, plan in self.plans.items()
+            if plan.assignment.steps and name not in loops
+        }
+        self.has_whole_loops = bool(loops) and not counted
+        if not self.has_whole_loops:
+            self.loops = WholeLoops()
+        keys, fixed = _data_keys(self.plans, self.data), 0
+        by_data: dict[str, int] = {}
+        for name, plan in (counted or loops).items():
+            amount = plan.assignment.steps * self.size_of(plan.assignment.step_size)
+            if plan.job.epochs:
+                by_data[keys[name]] = max(amount, by_data.get(keys[name], 0))
+            else:
+                fixed = max(fixed, amount)
+        self.planned = min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
+        self.adds_up = len(by_data) > 1
+
+    def begin_loop(self, name: str, arrival: str, at_s: float, spent: int) -> None:
+        """A site has begun its whole loop."""
+        if arrival == FIRST:  # the whole loop is still to come
+            self.loops, self.extra = WholeLoops(), spent
+        loops = self.loops
+        loops.finished = [other for other in loops.finished if other != name]
+        if arrival == LATE:
+            loops.late = sorted({*loops.late, name})
+        else:
+            loops.on_time.append(name)
+            loops.began_s = at_s
+
+
+def _data_keys(plans: Mapping[str, Plan], rule: DataRule) -> dict[str, str]:
+    """For each site, a word that it shares with the sites whose data counts as the same."""
+    keys: dict[str, str] = {}
+    for name, plan in plans.items():
+        data = plan.job.data
+        if rule != "auto":
+            keys[name] = {"own": data.digest or name, "same": "", "as_in_0_5": data.digest}[rule]
+            continue
+        alike = [other for other in keys if not data.is_named_apart_from(plans[other].job.data)]
+        own = data.digest if data.digest and data.is_stable else f"{data.num_rows} rows"
+        keys[name] = keys[alike[0]] if alike else own
+    return keys
+
+
+def _length_in(job: Job) -> tuple[int, float, bool]:
+    """A length as the config gives it."""
+    return job.steps, job.epochs, job.ends_itself

@@ -1,0 +1,300 @@
+"""`Site`: what an adapter for a trainer is written with. docs/adapters.md is the guide.
+
+A batch has to be divided before the trainer builds its loop, and the model may only exist later.
+So there are two moments, `assign` and `join`.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from atoll.core.job import Assignment, Job, assign
+from atoll.core.plans import Plan, Remarks
+from atoll.jobs import own_files
+from atoll.jobs.final_model import install_final_model, tell_loop_has_ended
+from atoll.jobs.forwards import Forwards, num_tokens
+from atoll.jobs.library import Library
+from atoll.jobs.loaders import shuffle_per_learner
+from atoll.jobs.shared_rows import divide_rows
+from atoll.jobs.shared_stream import divide_stream
+from atoll.jobs.slices import Slicer, keep_sliced
+from atoll.learner import JoinError, Learner, SiteOptions
+from atoll.learner.device_scalars import Scalar
+from atoll.learner.errors import short_traceback
+from atoll.learner.join import LocalModel, count_processes, join_with, terms_of, unwrapped
+from atoll.learner.run_terms import RunTerms
+from atoll.protocol import site
+from atoll.protocol.invite import Invite, read_invite
+
+TOO_LARGE_STEPS = 3
+"""One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
+NO_CLIPPING = 1e18
+
+
+class Site:
+    """One site of a run, for a trainer. `invite`, `name` and `options` are those of `atoll.join`.
+    Under `atoll up` and `atoll run`, you need none of them. Errors name the `library`.
+
+    If the site has several processes, all of them make the same calls.
+    """
+
+    job: Job
+    """After `assign`: the job, with what Atoll has filled in and the user has corrected."""
+    assignment: Assignment
+    """After `assign`: what this site does."""
+    learner: Learner
+    """After `join`."""
+
+    def __init__(
+        self,
+        invite: str | Path | Invite = "",
+        name: str = "",
+        options: SiteOptions | None = None,
+        library: Library | None = None,
+    ) -> None:
+        # A trainer only joins after loading its model and its data, so check the invite now. A
+        # missing file isn't an error yet: with several processes, only the first one needs it.
+        if invite and not isinstance(invite, Invite) and Path(invite).exists():
+            read_invite(Path(invite))
+        self._invite, self._name, self._options = invite, name, options or SiteOptions()
+        self._library = library
+        self._terms: RunTerms | None = None
+        """None until the site has a job."""
+        self._guesses = ""
+        self._pause: ExitStack | None = None
+        self._slicer: Slicer | None = None
+        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
+        self._is_over = False
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether `learner` exists. A trainer may evaluate or log before that."""
+        return hasattr(self, "learner")
+
+    # ------------------------------------------------------------ before the loop
+
+    @short_traceback
+    def assign(self, job: Job) -> Assignment:
+        """State the job, and get this site's part of it. Call this before the trainer computes
+        anything from its accumulation. It waits for the syncer, and raises `JoinError`.
+        """
+        site.refuse_second_training()
+        _check(job)
+        self._terms = terms = terms_of(self._invite, self._name, self._options)
+        same_data = self._options.same_data
+        num_peers = 1 if same_data is None else dist.get_world_size(same_data)
+        self.job = replace(
+            job,
+            data=replace(job.data, source=job.data.source or os.environ.get(site.DATA_SOURCE, "")),
+            epochs=float(job.epochs),
+            training=job.training if terms.job.training == "auto" else terms.job.training,
+            replicas=job.replicas or count_processes() // num_peers,
+            clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
+        )
+        self.assignment = assign(self.job, terms.rules)
+        return self.assignment
+
+    @short_traceback
+    def join(
+        self,
+        model: nn.Module | None,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
+        *,
+        steps_done: int = 0,
+        folder: str | Path = "",
+        tokenizer: Any = None,
+        params: Mapping[str, Tensor] | None = None,
+    ) -> Learner:
+        """Join as `atoll.join` does, once any checkpoint is loaded.
+
+        `steps_done` are the optimizer steps in that checkpoint. If this is the run's first site,
+        the run only trains what is left. `folder` is the trainer's own output folder, in which the
+        site may keep its copy of the model.
+        """
+        plan = None
+        if self._terms is not None:
+            self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
+            plan = Plan(self.job, self.assignment, Remarks(self._guesses, own_files.remarks()))
+        self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
+        options = _with_copy_in(str(folder), self._options)
+        self.learner = join_with(plan, self._local, self._invite, self._name, options)
+        self._forwards = Forwards(self.learner)
+        self._pause, self._slicer, self._is_over = None, None, False
+        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
+        return self.learner
+
+    def share(self, loader: DataLoader[Any]) -> None:
+        """Make the training loader read this site's rows, as `assignment.reading` says.
+
+        Call this after `join`, and before the loop makes the loader's iterator. The loader keeps
+        its length, so the trainer's own epochs don't line up with the run's passes over the data.
+        """
+        reading, accumulation = self.assignment.reading, self.assignment.accumulation
+        learner = self.learner
+        if reading == "interleaved":
+            divide_stream(loader, *learner.stream_seat)
+        elif reading == "sliced":
+            learner.hooks.append(keep_sliced(loader))
+            self._slicer = Slicer(learner, self._local.model, loader, self.job.least_rows)
+        elif reading == "leased" and (sampler := divide_rows(loader, learner, accumulation)):
+            learner.hooks.append(sampler)
+        else:
+            shuffle_per_learner(loader, learner.data_seed)
+
+    def watch(self, model: nn.Module) -> None:
+        """Count the tokens that go into this module, and take the loss from its output if it has
+        one. Otherwise pass each batch to `begin_batch`, or the tokens to `step`.
+        """
+        self._forwards.watch(model)
+
+    # ------------------------------------------------------------ in the loop
+
+    def begin_batch(self, batch: object = None) -> None:
+        """Call this before training on each batch. It ends a `pause`, counts the tokens in `batch`,
+        and lets Atoll check that the trainer uses the assigned accumulation.
+        """
+        self.resume()
+        self._num_batches += 1
+        self._tokens += num_tokens(batch)
+
+    def step(self, *, loss: Scalar | None = None, tokens: int = 0, applied: bool = True) -> bool:
+        """Call this after each optimizer step, when no backward pass is pending. It may change the
+        model's weights. The trainer has to stop if this returns False, and not before.
+
+        `loss` is the step's mean loss. Pass `applied=False` if a GradScaler has skipped the step.
+        If `atoll up` or `atoll run` has told the site to stop, this ends the process.
+        """
+        self._check_step()
+        tokens += self._counted_tokens()
+        loss = self._forwards.loss if loss is None else loss
+        self._is_over = not self.learner.step(tokens=tokens, loss=loss, applied=applied)
+        if self._is_over:
+            self._leave_if_told()
+        elif self._slicer is not None:
+            self._slicer.stepped()
+        return not self._is_over
+
+    def _counted_tokens(self) -> int:
+        tokens, self._tokens = self._tokens, 0
+        return tokens + self._forwards.end_step()
+
+    def _check_step(self) -> None:
+        """Raise if the trainer doesn't do what it was assigned."""
+        num_batches, self._num_batches = self._num_batches, 0
+        self._num_steps += 1
+        if self._terms is None:
+            return
+        if self._is_over:
+            raise self._misfit("the trainer went on after `step` had returned False")
+        if self._pause is not None:
+            raise self._misfit("the trainer took a step during a `pause`")
+        if self._num_steps == 1 and self.learner.ignores_leases and not self.learner.why_over:
+            raise self._misfit("the trainer doesn't read the loader that was given to `share`")
+        assigned = self.assignment.accumulation
+        is_too_large = self.assignment.division > 1 and num_batches > assigned
+        self._num_too_large = self._num_too_large + 1 if is_too_large else 0
+        if self._num_too_large == TOO_LARGE_STEPS:
+            raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
+
+    def _misfit(self, how: str) -> JoinError:
+        if self._library is not None:
+            return self._library.changed(how)
+        site.tell("mistake", how)
+        return JoinError(how)
+
+    def _leave_if_told(self) -> None:
+        """Otherwise the script would go on to save or publish an unfinished model."""
+        if site.is_supervised() and not self.learner.has_ended:
+            self.learner.close(is_done=False)
+            raise SystemExit(site.TOLD_TO_STOP)
+
+    def pause(self, what: str = "evaluation") -> None:
+        """Call this before the trainer evaluates or saves. The model then has the merged weights
+        without this site's latest work, and the run doesn't wait for this site.
+
+        It does nothing before `join`, after `close`, or during another pause.
+        """
+        if self._pause is None and self.has_joined and not self.learner.is_closed:
+            self._pause = ExitStack()
+            self._pause.enter_context(self.learner.merged(what))
+
+    def resume(self) -> None:
+        """End a `pause`, if there is one."""
+        pause, self._pause = self._pause, None
+        if pause is not None:
+            pause.close()
+
+    @property
+    def run_step(self) -> tuple[int, int]:
+        """The run's step and its length, for logs and progress bars. They are the same at all
+        sites. A run that is counted in tokens is given the job's length.
+        """
+        length = self.learner.run_steps or self.job.total_steps
+        return int(self.learner.progress * length), length
+
+    @property
+    def figures(self) -> dict[str, float]:
+        """Atoll's own figures, for the trainer's logs."""
+        return {
+            "run_progress": round(self.learner.progress, 4),
+            "run_merges": self.learner.version,
+            "run_unmerged": round(self.learner.unmerged_share, 4),
+        }
+
+    # ------------------------------------------------------------ after the loop
+
+    def close(self, *, keep_weights: bool = False) -> None:
+        """Call this when the loop has ended, also early. It sends the remaining work and leaves.
+
+        The model then has the merged weights, so that the script can save them. `keep_weights`
+        leaves it as it is, for a trainer that has just loaded its best checkpoint during a `pause`.
+        """
+        learner = self.learner
+        if learner.is_closed:
+            return
+        has_ended_itself = not (self._is_over or learner.notice.is_given)
+        if not keep_weights:
+            self.resume()
+            if learner.has_ended:
+                learner.close()
+                return
+            self.pause("saving")
+        # `close` has to send this learner's own work. `merged` sets the model that we want to keep
+        # aside, and restores it when the block ends.
+        with learner.merged("saving"):
+            self.resume()
+            learner.close()
+        terms = self._terms
+        if has_ended_itself and terms is not None and not (terms.has_length or terms.is_guest):
+            if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
+                install_final_model(learner, self._local, self._invite, self._options)
+            elif not site.is_supervised() and learner.data_group.group == 0:
+                tell_loop_has_ended(learner, self._invite)
+
+
+def _check(job: Job) -> None:
+    if job.steps and job.epochs:
+        raise JoinError("a job has either steps or epochs: leave one of them out")
+    if job.epochs and not job.data.num_batches:
+        raise JoinError("a length in epochs needs a loader that has a length: give steps instead")
+    if job.accumulation < 1 or not (0 <= job.steps < math.inf and 0 <= job.epochs < math.inf):
+        raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
+
+
+def _with_copy_in(folder: str, options: SiteOptions) -> SiteOptions:
+    """The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it."""
+    has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
+    if has_place or not folder or "://" in folder:  # not a local disk
+        return options
+    return replace(options, checkpoint=Path(folder, "_atoll"))

@@ -1,0 +1,82 @@
+"""From a job to its assignment, and from that to the words on the screen."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, get_args
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.core.changes import WHY_WHOLE, SiteChanges, lines_of
+from atoll.core.job import BatchRule, Data, Job, RunRules, assign
+from atoll.core.messages import RunProgress
+from atoll.core.plans import Plan, Remarks
+from atoll.core.scaling import Scaling
+
+SHUFFLED = Data(8, 100, 800, "shuffled", "reefs")
+
+
+@given(st.integers(1, 64), st.integers(1, 12), st.integers(1, 8), st.integers(1, 1000))
+def test_assignment_has_the_rows_of_the_job(
+    accumulation: int, num_sites: int, replicas: int, steps: int
+) -> None:
+    found = assign(Job(SHUFFLED, accumulation, steps, replicas=replicas), RunRules(num_sites))
+    assert found.steps * found.step_size == steps * accumulation * replicas * 8
+    assert found.division <= num_sites and found.division * found.accumulation == accumulation
+
+
+def test_epochs_are_counted_in_the_sites_own_steps() -> None:
+    job = Job(replace(SHUFFLED, num_batches=10), accumulation=8, epochs=3)
+    assert (job.total_steps, assign(job, RunRules(4)).steps) == (6, 15)
+
+
+@pytest.mark.parametrize(
+    ("facts", "rules", "batch", "reading"),
+    [
+        ({}, {}, "divided", "leased"),
+        ({}, {"has_length": True}, "divided", "leased"),
+        ({}, {"num_sites": 1}, "alone", "leased"),
+        ({}, {"divide_batch": False}, "turned_off", "leased"),
+        ({"accumulation": 3}, {}, "no_divisor", "leased"),
+        ({"is_offloaded": True}, {}, "offloaded", "leased"),
+        ({"has_fixed_accumulation": True}, {}, "fixed", "leased"),
+        ({"training": "reinforcement", "data": Data(8)}, {}, "reinforcement", "own"),
+        ({"data": Data(8, order="stream")}, {}, "divided", "interleaved"),
+        ({"ends_itself": True}, {}, "sliced", "sliced"),
+        ({"ends_itself": True}, {"has_length": True}, "own_length", "own"),
+        ({"ends_itself": True}, {"is_guest": True}, "guest", "own"),
+        ({"ends_itself": True, "least_rows": 8}, {}, "too_small", "own"),
+        ({"ends_itself": True, "data": Data(8, order="stream")}, {}, "no_loader", "own"),
+    ],
+)
+def test_rules(facts: dict[str, Any], rules: dict[str, Any], batch: str, reading: str) -> None:
+    job = replace(Job(SHUFFLED, accumulation=4, steps=10), **facts)
+    found = assign(job, replace(RunRules(2), **rules))
+    assert (found.batch, found.reading) == (batch, reading)
+    assert found.division == (2 if batch == "divided" else 1)
+    plan = Plan(job, found)
+    assert Plan.from_record(plan.to_record()) == plan
+
+
+def test_every_reason_for_a_whole_batch_has_words() -> None:
+    assert {*get_args(BatchRule)} - WHY_WHOLE.keys() == {"divided", "alone"}
+
+
+@pytest.mark.parametrize(
+    ("ceiling", "said"), [(1.0, "up to 0.2 in place of 0.1"), (0.15, "capped at 0.15")]
+)
+def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
+    ceiling: float, said: str
+) -> None:
+    plan = Plan.of(Job(steps=100, learning_rate=0.1))
+    run = RunProgress(budget=100, in_steps=True, step_share=0.01, scaling=Scaling(2))
+    sites = {
+        name: SiteChanges(replace(plan, remarks=Remarks("", files, ceiling)), run, 2)
+        for name, files in (("a", ""), ("b", "it writes elsewhere"))
+    }
+    lines = lines_of(sites)
+    assert [line.split()[0] for line in lines] == ["steps", "rate", "data", "job", "files"]
+    assert "about 50 for" in lines[0] and said in lines[1] and "b: it writes" in lines[4]
+    assert 'training = "supervised"' in lines[3] and "[job]" in lines[3]
