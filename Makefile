@@ -24,7 +24,7 @@ ifeq ($(MAKECMDGOALS)$(wildcard $(STAMP)),demo)
 STAMP := $(VENV)/.atoll-demo
 TOOLS :=
 endif
-EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,jax,lightning,plots,ray,sentences,trainers
+EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,ignite,jax,lightning,plots,ray,sentences,trainers
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000

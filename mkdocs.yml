@@ -70,7 +70,7 @@ nav:
       - What Atoll changes: docs/changes.md
       - Your trainer: docs/trainers.md
       - Your loop: docs/your-loop.md
-      - An adapter: adapters.md
+      - An adapter: docs/adapters.md
       - Start a run by hand: docs/by-hand.md
       - Plan and operate a run: docs/running.md
       - When something fails: docs/failures.md

@@ -6,11 +6,15 @@ a new adapter, add a script and a case.
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+import warm
 from adapters.runs import Step, Way, check_model, check_rows, rate_factors, sites_in
 from adapters.scripts import reef
 
@@ -41,6 +45,7 @@ def check_run(
         ("with_attach.py", "by hand", []),
         ("unedited.py", "run", []),
         pytest.param("with_trainer.py", "run", ["transformers.trainer"], marks=heavy),
+        pytest.param("with_lightning.py --stream", "up", ["lightning"], marks=heavy),
         pytest.param("with_attach.py", "run", [], marks=heavy),
         pytest.param("unedited.py", "up", [], marks=heavy),
         pytest.param("with_site.py", "by hand", [], marks=heavy),
@@ -49,6 +54,13 @@ def check_run(
 )
 def test_sites_divide_the_job(tmp_path: Path, script: str, way: Way, imports: list[str]) -> None:
     check_run(tmp_path, script, way, *imports)
+
+
+def test_adapter_from_another_package_divides_the_job(tmp_path: Path) -> None:
+    source = shutil.copytree(Path(__file__).parents[2] / "examples/adapter", tmp_path / "source")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation"]
+    subprocess.run([*pip, "--target", tmp_path / "installed", source], env=warm.cold(), check=True)
+    check_run(tmp_path / "work", "with_ignite.py", "up", paths=(tmp_path / "installed",))
 
 
 @heavy

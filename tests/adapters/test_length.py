@@ -11,6 +11,7 @@ from adapters.runs import Sites, check_rows, rate_factors, sites_in
 from adapters.scripts import reef
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+heavy = pytest.mark.heavy
 TWO = ("ann", "bob")
 
 
@@ -43,7 +44,7 @@ def test_split_without_a_seed_is_the_same_everywhere_and_a_missing_row_stops_the
     check_rows(sites.steps(TWO), 3200, reef.BATCH_SIZE * reef.ACCUMULATION)
 
 
-@pytest.mark.heavy
+@heavy
 @pytest.mark.parametrize(
     ("words", "run", "num_rows"),
     [
@@ -63,14 +64,17 @@ def test_declared_data(sites: Sites, words: str, run: str, num_rows: int) -> Non
     ("script", "library", "checkpoint"),
     [
         pytest.param("with_trainer.py", "transformers.trainer", "out/checkpoint-180"),
-        pytest.param("with_lightning.py", "lightning", "out/saved.ckpt", marks=pytest.mark.heavy),
+        pytest.param("with_lightning.py", "lightning", "out/saved.ckpt", marks=heavy),
+        pytest.param(
+            "with_lightning.py --restores_late", "lightning", "out/saved.ckpt", marks=heavy
+        ),
     ],
 )
 def test_one_machines_checkpoint_leaves_only_the_rest_to_train(
     tmp_path: Path, script: str, library: str, checkpoint: str
 ) -> None:
     with sites_in(tmp_path, library) as sites:
-        alone = sites.call(script, "--save_steps", 180)
+        alone = sites.call(*script.split(), "--save_steps", 180)
         assert alone.returncode == 0, alone.stdout
         assert num_rows_of(sites) == reef.NUM_ROWS
         done = sites.up(f"{script} --resume {checkpoint}", TWO)

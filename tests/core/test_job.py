@@ -27,6 +27,11 @@ def test_assignment_has_the_rows_of_the_job(
     assert found.division <= num_sites and found.division * found.accumulation == accumulation
 
 
+def test_divided_steps_count_for_less_also_without_a_batch_size() -> None:
+    job = Job(accumulation=4, steps=100)
+    assert [assign(job, RunRules(sites)).step_size for sites in (1, 2)] == [4, 2]
+
+
 def test_epochs_are_counted_in_the_sites_own_steps() -> None:
     job = Job(replace(SHUFFLED, num_batches=10), accumulation=8, epochs=3)
     assert (job.total_steps, assign(job, RunRules(4)).steps) == (6, 15)
@@ -78,5 +83,5 @@ def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
     }
     lines = lines_of(sites)
     assert [line.split()[0] for line in lines] == ["steps", "rate", "data", "job", "files"]
-    assert "about 50 for" in lines[0] and said in lines[1] and "b: it writes" in lines[4]
+    assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[4]
     assert 'training = "supervised"' in lines[3] and "[job]" in lines[3]

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -24,6 +25,7 @@ from torch import nn
 
 import atoll
 import write_reference
+from atoll.auto.boot import sitecustomize
 from atoll.cli import build_app
 from atoll.demo.chaos.fault_file import parse_fault_file
 from atoll.demo.file import parse_demo
@@ -159,7 +161,9 @@ def flaw_of_script(words: list[str]) -> str:
 @pytest.mark.parametrize("block", [*blocks("toml")], ids=lambda block: block.where)
 def test_settings_in_the_docs_are_valid(block: Block) -> None:
     plain = tomllib.loads(block.text)
-    if "storm" in plain:
+    if "project" in plain:  # an adapter's package
+        assert plain["project"]["entry-points"].keys() == {sitecustomize.ENTRY_POINTS}
+    elif "storm" in plain:
         parse_fault_file(plain)
     elif "train" in plain:
         parse_demo(plain)
@@ -187,6 +191,8 @@ def given() -> dict[str, Any]:
 
     names |= {
         "loader": loader,
+        "scheduler": torch.optim.lr_scheduler.LinearLR(optimizer),
+        "trainer": SimpleNamespace(state=SimpleNamespace(max_epochs=3), should_stop=False),
         "loss_fn": nn.functional.mse_loss,
         "train_step": train_step,
         "train": train_step,
@@ -207,7 +213,8 @@ def test_snippets_in_the_docs_run(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     run_file = tmp_path / "mine.toml"
-    run_file.write_text(run_file_text("mine", free_port(), "127.0.0.1", 1, 10**6))
+    num_tokens = 0 if page.name == "adapters.md" else 10**6  # its loop goes on until the run ends
+    run_file.write_text(run_file_text("mine", free_port(), "127.0.0.1", 1, num_tokens))
     folder = RunFolder(tmp_path / "mine")
     with served(run_file, folder.root):
         shutil.copy(folder.invite, "run.invite")

@@ -23,6 +23,8 @@ def test_rewards_and_an_algorithms_file_are_evidence() -> None:
     assert (
         guess_training(SimpleNamespace(args=SimpleNamespace(num_generations=8))) == "reinforcement"
     )
+    sampling = SimpleNamespace(temperature=1.0, max_completion_length=512)
+    assert guess_training(SimpleNamespace(args=sampling)) == "reinforcement"
     for file, training in (("ppo_atari.py", "reinforcement"), ("ppo/support.py", "supervised")):
         assert eval(compile("guess_training()", file, "eval")) == training
 

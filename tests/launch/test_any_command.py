@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -72,6 +73,20 @@ def test_two_unedited_loops_learn_together_and_one_is_restarted(run: Run) -> Non
     assert len(set(rows)) == len(rows) == 3, "the script's seed is the same everywhere"
     found = load_file(run.export() / "model.safetensors")
     assert (found["1.weight"] @ found["0.weight"] - 2 * torch.eye(8)).abs().max() < 0.3
+
+
+PEEKS = """
+next(iter(loader))
+import atoll
+atoll.attach(model, optimizer)
+"""
+
+
+def test_loops_that_read_a_batch_before_they_attach_get_different_orders(run: Run) -> None:
+    script = run.begin(*FOREVER).script(LOOP.replace("# before", PEEKS))
+    sites = [run.site(name, *script) for name in ("ann", "bob")]
+    wait_until(lambda: all("first row" in site.said for site in sites))
+    assert len({re.findall("first row (.*)", site.said)[0] for site in sites}) == 2
 
 
 def test_site_joins_through_the_proxy_in_its_environment(run: Run) -> None:

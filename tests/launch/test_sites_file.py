@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.up import _file_of
+from atoll.cli.up import _file_of, _job_table
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import label_of
 from atoll.launch.work import pack_work
@@ -153,7 +153,17 @@ def test_env_files_only_travel_if_they_are_named() -> None:
     assert pack_work(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
 
 
+def test_corrections_become_the_job_table() -> None:
+    table = _job_table(["training=supervised", 'model = "Net"', "rows=30"])
+    tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}
+    job = sites_in(tomllib.loads(_file_of(tables, ["here"], ""))).run_file().job
+    assert (job.training, job.model, job.rows) == ("supervised", "Net", 30)
+    with pytest.raises(SettingsError, match="KEY=VALUE"):
+        _job_table(["supervised"])
+
+
 def test_site_can_add_words_to_the_command() -> None:
-    text = _file_of("reef", 0, {"command": "train --batch 8"}, ["here", "here --batch '2'"], "")
+    tables = {"run": {"run": "reef"}, "launch": {"command": "train --batch 8"}}
+    text = _file_of(tables, ["here", "here --batch '2'"], "")
     commands = [site.command for site in sites_in(tomllib.loads(text)).sites]
     assert commands == ["train --batch 8", "train --batch 8 --batch '2'"]

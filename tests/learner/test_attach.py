@@ -140,6 +140,35 @@ def test_model_that_is_never_called_is_refused_with_the_fix(
         optimizer.step()
 
 
+def test_loop_that_never_asks_for_its_accumulation_is_stopped(syncer: ScriptedSyncer) -> None:
+    model = Words()
+    optimizer = torch.optim.AdamW(model.parameters())
+    joining = {"invite": syncer.invite, "name": "ann", "options": SOON}
+    learner = atoll.attach(model, optimizer, steps=9, accumulation=12, **joining)
+    with pytest.raises(atoll.JoinError, match=r"use learner\.assignment\.accumulation"), learner:
+        loop(model, optimizer, 1)
+
+
+@pytest.mark.parametrize("mistake", ["have 12 batches", "went on after", "during a `pause`"])
+def test_site_notices_a_trainer_that_does_not_follow_it(
+    syncer: ScriptedSyncer, mistake: str
+) -> None:
+    site = atoll.Site(syncer.invite, "ann", SOON, atoll.Library("torch", last_tried="1.0"))
+    site.assign(atoll.Job(accumulation=12, steps=9))
+    with site.join(Words()) as learner:
+        if mistake == "went on after":
+            syncer.end()
+            learner._processes.driver.wait_until_ended(LIMIT_S)
+        with pytest.raises(atoll.JoinError, match=rf"torch 2\..*{mistake}.* 1\.0"):  # noqa: PT012
+            for _ in range(3):
+                for _ in range(12):
+                    site.begin_batch(batch())
+                if "pause" in mistake:
+                    site.pause()
+                site.step()
+        site.resume()
+
+
 def test_tokens_of_a_skipped_fused_step_are_not_lost(syncer: ScriptedSyncer) -> None:
     model = Words()
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)

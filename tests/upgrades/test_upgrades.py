@@ -17,15 +17,19 @@ import tomllib
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.core.syncer.state import Fragment
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.length import EDITS
+from atoll.core.syncer.state import Fragment, new_state
 from atoll.learner.run_terms import terms_from
 from atoll.protocol.addresses import Address
 from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
 from atoll.protocol.invite import invite_to, write_invite
+from atoll.protocol.records import pack
 from atoll.runs.run_file import parse, read_run_file, write_resolved
 from atoll.runs.run_folder import free_port
 from atoll.runs.template import run_file_text
@@ -33,7 +37,7 @@ from atoll.store.log import OtherVersion
 from atoll.store.log.entries import seal
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.store.log.versions import stored_model
-from atoll.syncer.recovery import without_schedules
+from atoll.syncer.recovery import state_in, without_schedules
 from atoll.syncer.settings import settings_from
 from atoll.tensors.settings import MergeSettings, Merging, OuterSettings
 from cli.served import command
@@ -101,6 +105,21 @@ def test_schedules_of_0_4_become_their_current_values(
     fragment = Fragment(0, version=version, skipped_rounds=skipped_rounds)
     merging = without_schedules(Merging(old, "why"), fragment)
     assert merging == Merging(replace(old, outer=constant), "why", is_new=ramp_merges > 0)
+
+
+def test_snapshot_of_0_5_keeps_its_length_and_its_sites_configs() -> None:
+    """The kept runs have a budget, and so no plans."""
+    run = RunSettings("r", "l")
+    plain = msgspec.msgpack.decode(pack(new_state(ProtocolSettings(), run))[1])
+    del plain["length"]
+    plan = {"steps": 600, "epochs": 3.0, "rows": 800, "step_size": 4, "division": 2}
+    plain["plans"] = {name: plan | {"data": name} for name in "ab"}
+    plain |= {"planned_steps": 4800, "step_size": 4, "config_step_size": 8, "extra": 80}
+    plain |= {"sites": {"a": {}, "b": {}}, "processes": {"a": "1", "b": "2"}}
+    state = state_in(msgspec.msgpack.encode(plain))
+    assert state.length.in_config_steps(state.length.total(run), run) == 610
+    state.length.follow("b", state.sites["b"].plan, EDITS, "auto", now_s=0.0)
+    assert state.length.planned == 4800, "different data still adds up"
 
 
 def test_run_of_0_4_keeps_its_rule_and_a_constant_outer_step(tmp_path: Path) -> None:

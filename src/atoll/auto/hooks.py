@@ -38,10 +38,11 @@ def watch_optimizers(torch: ModuleType) -> None:
 
     def iterator(own: Callable[[Any], Any], loader: Any) -> Any:
         has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
-        if _has_trainer or has_joined_itself:
-            return own(loader)
-        from atoll.jobs.slices import watched
+        from atoll.jobs.slices import shuffle_apart, watched
 
+        if _has_trainer or has_joined_itself:
+            shuffle_apart()
+            return own(loader)
         with watched(loader):
             return own(loader)
 
@@ -113,8 +114,11 @@ def _any_loop() -> Any:
     global _loop
     if _loop is None:
         from atoll.auto.any_loop import AnyLoop
+        from atoll.jobs.slices import shuffle_apart
 
-        if not _has_learner():
+        if _has_learner():
+            shuffle_apart()  # the script may go on with an iterator from before it joined
+        else:
             site.refuse_second_training()
         _loop = AnyLoop()
     return _loop

@@ -4,7 +4,7 @@ A site prints its own lines at its first step. The syncer words the same for all
 `atoll up` and the page show that:
 
     batch  the accumulation is divided by 4, so a step has 8 of the config's 32 rows
-    steps  about 120 for the run's 120, if each of the 4 sites does an equal share
+    steps  about 120 at each site for the run's 120, if the 4 sites do equal shares
     rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
     data   sites with the same data divide each epoch. The script's seed is replaced
     files  b: it writes to out-b, because a writes to out
@@ -95,8 +95,8 @@ class SiteChanges:
         if self.num_sites == 1:
             return steps if run.skipped else f"all of {steps}"
         own_steps = round((1 - run.skipped / run.budget) / run.step_share / self.num_sites)
-        each = f"if each of the {self.num_sites} sites does an equal share"
-        return f"about {own_steps:,} for {steps}, {each}"
+        each = f"if the {self.num_sites} sites do equal shares"
+        return f"about {own_steps:,} at each site for {steps}, {each}"
 
     def _rate(self, plan: Plan) -> str:
         own, (factor, power, _) = plan.job.learning_rate, self.run.scaling

@@ -174,10 +174,12 @@ def assign(job: Job, run: RunRules) -> Assignment:
         reading = "leased"
     elif job.data.order == "stream" and not job.ends_itself:
         reading = "interleaved"
+    # Without a size, steps count alike. That would be wrong for one whose accumulation is divided.
+    batch_size = job.data.batch_size or int(job.accumulation > 1)
     return Assignment(
         accumulation=accumulation,
         division=division,
-        step_size=job.data.batch_size * max(1, job.replicas) * accumulation,
+        step_size=batch_size * max(1, job.replicas) * accumulation,
         steps=job.steps_with(accumulation),
         batch=batch,
         reading=reading,

@@ -1,6 +1,7 @@
 """A callback that turns Lightning's `Trainer` into a learner.
 
 It joins before Lightning creates the data loaders, so that each learner gets its own data order.
+Strategies that only load their checkpoint after that join at the start of the training.
 The run takes its length from `max_epochs` or `max_steps`, and then decides when training ends.
 Lightning validates and saves the merged model.
 """
@@ -31,7 +32,8 @@ NAMES = (
     *("accumulate_grad_batches", "estimated_stepping_batches", "num_training_batches"),
     *("max_steps", "max_epochs", "should_stop", "reload_dataloaders_every_n_epochs"),
     *("train_dataloader", "lr_scheduler_configs", "optimizers"),
-    *(f"fit_loop.{name}" for name in ("_combined_loader", "_data_fetcher")),
+    "strategy.restore_checkpoint_after_setup",
+    *(f"fit_loop.{name}" for name in ("_combined_loader", "_data_fetcher", "setup_data")),
     *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
     *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
 )
@@ -65,7 +67,7 @@ class AtollCallback(Callback):
         return self._site.learner
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Join, and load the run's current parameters into the model."""
+        """State the job, divide the accumulation, and join."""
         check_names(trainer)
         move_checkpoints(trainer)  # a default folder has only just been chosen
         self._own_steps, self._own_epochs = _steps_of(trainer), max(0, trainer.max_epochs or 0)
@@ -74,8 +76,14 @@ class AtollCallback(Callback):
         trainer.fit_loop._combined_loader = None  # noqa: SLF001
         self._changes.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
         trainer.accumulate_grad_batches = self._site.assign(job).accumulation
+        if not trainer.strategy.restore_checkpoint_after_setup:
+            self._join(trainer, pl_module)
+
+    def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Load the run's current parameters into the model."""
         # Lightning counts the steps of all optimizers, also for `max_steps`.
-        steps_done = self._reached[1] // (max(1, len(trainer.optimizers)) if job.epochs else 1)
+        num_optimizers = max(1, len(trainer.optimizers)) if self._site.job.epochs else 1
+        steps_done = self._reached[1] // num_optimizers
         folder = trainer.default_root_dir
         self._site.join(pl_module, trainer.optimizers, steps_done=steps_done, folder=folder)
         for logger in trainer.loggers:
@@ -106,13 +114,18 @@ class AtollCallback(Callback):
     ) -> None:
         """A site may have gone beyond the config's length. Lightning would refuse to resume."""
         self._reached = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
+        if trainer.state.fn == "fit" and trainer.strategy.restore_checkpoint_after_setup:
+            _allow_more(trainer, *self._reached)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
+        is_late = trainer.strategy.restore_checkpoint_after_setup  # as with FSDP and DeepSpeed
+        if is_late:
+            self._join(trainer, pl_module)
         if isinstance(trainer.train_dataloader, DataLoader):
             self._site.share(trainer.train_dataloader)
-            if self._site.assignment.reading != "own":
-                iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
+        if is_late or self._site.assignment.reading != "own":
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             length = self._own_steps if by_step else self._own_epochs
@@ -187,6 +200,7 @@ def _steps_of(trainer: Trainer) -> int:
 
 
 def _job_of(trainer: Trainer, config_steps: int) -> atoll.Job:
+    trainer.fit_loop.setup_data()  # with only `max_steps`, it has had no need for its loaders yet
     data = atoll.data_of(trainer.train_dataloader)
     if trainer.reload_dataloaders_every_n_epochs and data.order == "shuffled":
         data = replace(data, order="sampled")  # the next epoch may have other data

@@ -262,18 +262,23 @@ def _job_of(
     trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
 ) -> atoll.Job:
     data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
+    accumulation = args.gradient_accumulation_steps
+    # Trainers that generate have already built a loader whose batches are whole steps.
+    loaded_rows = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
+    loads_steps = accumulation > 1 and loaded_rows == accumulation * args.train_batch_size
     if args.max_steps <= 0:  # with sequence parallelism, an epoch has more batches than the loader
         one_epoch = copy(args)
         one_epoch.num_train_epochs = one_epoch.gradient_accumulation_steps = 1
         data = replace(data, num_batches=values_for(one_epoch)[-1])
     return atoll.Job(
         data,
-        args.gradient_accumulation_steps,
+        accumulation,
         steps=max(0, int(args.max_steps)),
         epochs=0 if args.max_steps > 0 else args.num_train_epochs,
         training=atoll.guess_training(trainer),
         replicas=_replicas(args),
         is_offloaded=_is_offloaded(args),
+        has_fixed_accumulation=loads_steps,
         learning_rate=float(args.learning_rate),
         clipping=args.max_grad_norm or 0.0,
     )

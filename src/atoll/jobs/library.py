@@ -20,7 +20,7 @@ class Library:
     """A library that an adapter depends on. A newer version alone is no error."""
 
     name: str
-    """As it is imported."""
+    """That of its module, or of its package."""
     last_tried: str
     """The newest version with which the adapter was tested."""
 
@@ -28,9 +28,8 @@ class Library:
     def version(self) -> str:
         """The version in use."""
         try:
-            return str(getattr(sys.modules.get(self.name), "__version__", "")) or metadata.version(
-                self.name
-            )
+            own = getattr(sys.modules.get(self.name), "__version__", None)
+            return str(own or metadata.version(self.name))
         except metadata.PackageNotFoundError:
             return "of an unknown version"
 

@@ -28,7 +28,7 @@ from atoll.jobs.library import Library
 from atoll.jobs.loaders import shuffle_per_learner
 from atoll.jobs.shared_rows import divide_rows
 from atoll.jobs.shared_stream import divide_stream
-from atoll.jobs.slices import Slicer, keep_sliced
+from atoll.jobs.slices import Slicer, keep_sliced, shuffle_apart
 from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import short_traceback
@@ -142,6 +142,7 @@ class Site:
         """
         reading, accumulation = self.assignment.reading, self.assignment.accumulation
         learner = self.learner
+        shuffle_apart()  # in case the script has looked at a batch before it joined
         if reading == "interleaved":
             divide_stream(loader, *learner.stream_seat)
         elif reading == "sliced":

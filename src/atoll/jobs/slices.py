@@ -130,19 +130,22 @@ def watched_draws() -> list[Draws]:
     return sorted((draws for draws in _draws if draws.drawn_s), key=lambda draws: draws.drawn_s)
 
 
-@torch.enable_grad()
 def shuffle_apart() -> None:
     """This site gets no slices, so it mustn't read the same batches as the others."""
     global _may_slice
     _may_slice = False
+    if not _alike:
+        return
     running = [draws for draws in watched_draws() if draws.loader in _alike]
     while _alike:
         loader, has_our_generator = _alike.popitem()
-        _shuffled.discard(loader)
-        if has_our_generator:
-            vars(loader.sampler)["generator"] = None
+        if has_our_generator:  # processes without a distributed sampler need different orders
+            vars(loader.sampler)["generator"].manual_seed(secrets.randbits(63))
+        elif any(draws.loader is loader for draws in running):
+            shuffle_per_learner(loader, _seed_of_this_start())
+        else:  # it may never train, so don't warn if it doesn't shuffle
+            reseed_samplers(loader, _seed_of_this_start())
     for draws in running:
-        _shuffle(draws.loader)
         draws.draw_anew()
 
 

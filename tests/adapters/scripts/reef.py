@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,13 @@ CLASSES = (FEATURES @ torch.randn(WIDTH, NUM_CLASSES, generator=_dice)).argmax(1
 HELD_OUT = torch.arange(NUM_ROWS, len(FEATURES))
 ROWS = list(range(NUM_ROWS))
 """A row is only its number."""
+
+
+class Stream(torch.utils.data.IterableDataset[int]):
+    """The same rows as a stream, which needs a length in steps."""
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(ROWS)
 
 
 class Net(nn.Module):

@@ -10,6 +10,7 @@ model = reef.Net()
 optimizer = torch.optim.Adam(model.parameters(), reef.RATE)
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, reef.NUM_STEPS)
 loader = DataLoader(reef.ROWS, reef.BATCH_SIZE, shuffle=True)
+next(iter(loader))  # as scripts do to see a shape
 reef.start_together()
 facts = {"loader": loader, "epochs": 1, "accumulation": reef.ACCUMULATION}
 with atoll.attach(model, optimizer, **facts) as learner:

@@ -1,4 +1,4 @@
-"""Lightning. The options make a case in `test_length.py`."""
+"""Lightning. The options make the cases in the other tests."""
 
 import argparse
 
@@ -10,6 +10,8 @@ from torch.utils.data import DataLoader
 parser = argparse.ArgumentParser()
 parser.add_argument("--save_steps", type=int, default=10**6)
 parser.add_argument("--resume")
+parser.add_argument("--restores_late", action="store_true")
+parser.add_argument("--stream", action="store_true")
 asked = parser.parse_args()
 
 
@@ -23,13 +25,22 @@ class Module(reef.Net, lightning.LightningModule):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
+class Strategy(lightning.pytorch.strategies.SingleDeviceStrategy):
+    restore_checkpoint_after_setup = asked.restores_late  # as with FSDP and DeepSpeed
+
+
 module = Module()
 saver = lightning.pytorch.callbacks.ModelCheckpoint(
     "out", "saved", every_n_train_steps=asked.save_steps
 )
 trainer = lightning.Trainer(
-    max_epochs=1, accumulate_grad_batches=reef.ACCUMULATION, callbacks=[saver], logger=False
+    strategy=Strategy(),
+    accumulate_grad_batches=reef.ACCUMULATION,
+    callbacks=[saver],
+    logger=False,
+    **{"max_steps": reef.NUM_STEPS} if asked.stream else {"max_epochs": 1},
 )
+rows = reef.Stream() if asked.stream else reef.ROWS
 reef.start_together()
-trainer.fit(module, DataLoader(reef.ROWS, reef.BATCH_SIZE, shuffle=True), ckpt_path=asked.resume)
+trainer.fit(module, DataLoader(rows, reef.BATCH_SIZE, not asked.stream), ckpt_path=asked.resume)
 reef.save(module.state_dict())

@@ -23,11 +23,6 @@ class Net(reef.Net):
         return {"loss": super().forward(rows)}
 
 
-class Stream(torch.utils.data.IterableDataset):
-    def __iter__(self):
-        return iter(reef.ROWS)
-
-
 rows = random.sample(reef.ROWS, asked.sample) if asked.sample else reef.ROWS
 rows = rows[:-1] if asked.short_at == reef.SITE else rows
 rows = rows[["ann", "bob", "cy"].index(asked.shard) :: 3] if asked.shard else rows
@@ -45,7 +40,10 @@ args = TrainingArguments(
 )
 model = Net()
 trainer = Trainer(
-    model, args, lambda batch: {"rows": torch.tensor(batch)}, Stream() if asked.stream else rows
+    model,
+    args,
+    lambda batch: {"rows": torch.tensor(batch)},
+    reef.Stream() if asked.stream else rows,
 )
 reef.start_together()
 trainer.train(resume_from_checkpoint=asked.resume)

@@ -91,6 +91,7 @@ def begun(job: Job, **run: Any) -> Run:
     ("other", "run"),
     [
         (NAMED_DESERTS, {}),
+        (epochs_of("", 400, source="y"), {}),
         (DESERTS, {"data": "own"}),
         (DESERTS, {"data": "alike"}),
         (DESERTS, {"shares": {"a": 2.0}}),
@@ -101,7 +102,13 @@ def test_declared_data_adds_up_and_the_same_counts_once(
     other: Job, run: dict[str, Any], M: int
 ) -> None:
     found = Run(M, **run)
-    jobs = {"a": REEFS, "b": REEFS, "c": other, "d": None, "e": other}
+    jobs = {
+        "a": REEFS,
+        "b": REEFS,
+        "c": other,
+        "d": None,
+        "e": other if other.data.digest else None,
+    }
     assert [found.join(*each).run.budget for each in jobs.items()] == [300, 300, 450, 450, 450]
     assert found.steps == 450 and found.news["a"].run.adds_up and not found.news["a"].warning
 
@@ -240,8 +247,32 @@ def test_user_lengthens_a_run_by_editing_its_config() -> None:
 def test_user_can_give_all_sites_more_data() -> None:
     run = begun(REEFS)
     run.crash("b")
+    assert run.join("a", epochs_of("more", 1600)).run.budget == 300, "b may only be cut off"
+    news = run.join("b", epochs_of("more", 1600))
+    assert news.run.budget == 600 and news.run.lease_items
+
+
+def test_stranger_changes_nothing_while_the_founders_are_away() -> None:
+    run = begun(steps_of(40))
     for name in "ab":
-        assert run.join(name, epochs_of("more", 1600)).run.budget == 600
+        run.crash(name)
+    assert run.join("new", steps_of(80)).run.budget == 40
+
+
+def test_sites_share_their_data_once_the_user_has_mended_it() -> None:
+    run = Run()
+    run.join("a", epochs_of("one-split", 800))
+    assert run.join("b", epochs_of("another", 800)).refused
+    assert all(run.join(name, REEFS).run.lease_items for name in "ba") and run.steps == 300
+
+
+def test_user_can_take_back_that_the_commands_name_different_data() -> None:
+    run = Run()
+    run.join("a", REEFS)
+    assert run.join("b", NAMED_DESERTS).run.budget == 450
+    state = run.train("a").core.state
+    run.core = SyncerCore.restore(run.core.settings, replace(run.core.run, data="same"), state)
+    assert run.join("b", NAMED_DESERTS).run.budget == 300
 
 
 @pytest.mark.parametrize("name", ["a", "new"])
@@ -269,9 +300,28 @@ def test_first_sites_checkpoint_leaves_only_the_rest_to_train() -> None:
     for name, batch_size in (("a", 8), ("b", 16)):
         news = run.join(name, steps_of(200, batch_size, steps_done=180))
         assert (news.run.done, news.run.skipped, run.steps) == (0.9, 180, 200)
-    assert "about 10 for the last 20 of the run's 200" in "".join(run.core.status()["changes"])
+    assert "about 10 at each site for the last 20 of the run's 200" in "".join(
+        run.core.status()["changes"]
+    )
     run.train("a").join("a", steps_of(200, steps_done=195))
     assert run.join("b", steps_of(400, 16)).run.skipped == 180
+
+
+def test_checkpoint_only_counts_if_the_run_begins_with_its_weights() -> None:
+    run = Run()
+    run.join("a", steps_of(200, steps_done=180))
+    run.crash("a")
+    run.join("b", steps_of(200))
+    run.tell(ev.RetireAsked("a"))
+    for fragment in range(run.core.settings.P):
+        run.tell(ev.InitialStored(fragment, "digest"))
+    assert (run.core.state.phase, run.core.state.length.resumed, run.steps) == (TRAINING, 0, 200)
+
+
+def test_checkpoint_has_seen_nothing_of_another_sites_data() -> None:
+    run = Run()
+    run.join("a", replace(REEFS, steps_done=270))
+    assert run.join("b", NAMED_DESERTS).run.skipped == 270
 
 
 def test_checkpoint_of_a_restarted_site_skips_nothing() -> None:

@@ -51,6 +51,18 @@ def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
     assert counts.total() - len(counts) <= sum(repeated) < 140
 
 
+@pytest.mark.slow
+def test_trainer_that_reads_another_loader_is_stopped(tmp_path: Path) -> None:
+    with serving(tmp_path, settings_of(M=2), new=True) as service:
+        site = atoll.Site(operators_invite(service.address.port), "ann", SOON)
+        loader = DataLoader(ROWS, 4, shuffle=True)
+        site.assign(atoll.Job(atoll.data_of(loader), epochs=1))
+        with site.join(tiny()), pytest.raises(atoll.JoinError, match="doesn't read the loader"):  # noqa: PT012
+            site.share(loader)
+            site.begin_batch(next(iter(DataLoader(ROWS, 4))))
+            site.step()
+
+
 @pytest.mark.parametrize(
     ("options", "order"),
     [

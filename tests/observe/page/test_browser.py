@@ -127,3 +127,17 @@ def test_a_saved_run_opens_without_a_syncer(tmp_path: Path, page: Any, num_islan
         legends.add(text(page, "#then") + text(page, "#loss .u-legend"))
     assert len(legends) == 2
     assert complaints(page) == []
+
+
+def test_charts_go_on_after_the_count_of_steps_has_fallen(tmp_path: Path, page: Any) -> None:
+    """As when a second founder has twice the batch."""
+    past, file = history_of(tmp_path, 3, 400), tmp_path / "run.html"
+    for index in range(len(past.figures) * 3 // 4, len(past.figures)):
+        past.figures[index] = past.figures[index]._replace(steps=past.figures[index].steps // 2)
+    file.write_text(saved(past, {}), encoding="utf-8")
+    page.get(file.as_uri())
+    steps, last_drawn = page.execute_script(
+        "return [charts.loss.data[0], charts.loss.series[0].idxs[1]]"
+    )
+    assert steps == sorted(steps) and steps[-1] == past.figures[-1].steps > 0
+    assert last_drawn == len(steps) - 1 and complaints(page) == []

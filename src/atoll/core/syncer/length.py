@@ -126,15 +126,15 @@ class Situation:
 
     is_founding: bool
     has_ended: bool
-    is_alone: bool
-    """Whether no other trusted site is training."""
+    others: Mapping[str, Job]
+    """Those of the other trusted sites that are training, or are only away for now."""
     before: Plan | None
     """The site's plan in its last life."""
 
 
 @dataclass(slots=True)
 class Length:
-    """A run's length. Only records change it, through `follow` and `begin_loop`."""
+    """A run's length. Only records change it, through the last methods below."""
 
     plans: dict[str, Plan] = field(default_factory=dict)
     """Those that count, by site."""
@@ -152,7 +152,9 @@ class Length:
     adds_up: bool = False
     """Whether that has epochs over more than one data set."""
     resumed: int = 0
-    """How much of it the first site's checkpoint had already trained."""
+    """How much of it the checkpoint had already trained whose weights the run begins with."""
+    checkpoint: Plan = field(default_factory=Plan)
+    """The plan of the site that has loaded it."""
     extra: int = 0
     """How much longer the run is: for unlike data that was behind, or loops that began again."""
     has_whole_loops: bool = False
@@ -239,9 +241,10 @@ class Length:
         """
         if now.before is None:
             lengths = [_length_in(plan.job) for plan in self.plans.values()]
-            return now.is_alone and _length_in(job) not in lengths
+            return not now.others and _length_in(job) not in lengths
         has_new_rows = bool(job.epochs) and job.data.differs_from(now.before.job.data)
-        return _length_in(job) != _length_in(now.before.job) or (has_new_rows and now.is_alone)
+        do_all_agree = not any(job.data.differs_from(other.data) for other in now.others.values())
+        return _length_in(job) != _length_in(now.before.job) or (has_new_rows and do_all_agree)
 
     def _with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
         """What would be planned."""
@@ -260,11 +263,12 @@ class Length:
 
     def follow(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
         """A trusted site has joined. `data` is the run's `data_rule` at that time."""
-        self.data = self._data_after(data)
+        before, self.data = self.data, self._data_after(data)
         if role == FOLLOWS:
+            if self.data != before:
+                self._add_up()
             return
-        plan = plan or Plan()
-        is_first, share_resumed = not self.founders, self.resumed / max(1, self.planned)
+        plan, is_first = plan or Plan(), not self.founders
         self.plans[name] = self._at_size_of_run(name, plan) if role == EDITS else plan
         if role == FOUNDS:
             self.founders, self.founded_s = sorted({*self.founders, name}), now_s
@@ -274,10 +278,18 @@ class Length:
             sizes = (each.step_size * each.division for each in assignments)
             self.config_step_size = max(1, self.step_size, *sizes)
         self._add_up()
-        if is_first:  # the run begins with this site's weights
-            share_resumed = plan.job.steps_done / max(1, plan.job.total_steps)
         if role == FOUNDS:
-            self.resumed = round(min(1.0, share_resumed) * self.planned)
+            self.begin_with(plan if is_first else self.checkpoint)
+
+    def begin_with(self, plan: Plan) -> None:
+        """The run begins with the weights of a site that has this plan."""
+        share = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
+        # A checkpoint has seen nothing of the other sites' own data.
+        whole = self._amount_of(plan) if self.adds_up else self.planned
+        self.checkpoint, self.resumed = plan, round(share * whole)
+
+    def _amount_of(self, plan: Plan) -> int:
+        return plan.assignment.steps * self.size_of(plan.assignment.step_size)
 
     def _data_after(self, rule: str) -> DataRule:
         """Taking the setting away again mustn't shorten the run."""
@@ -310,7 +322,7 @@ class Length:
         keys, fixed = _data_keys(self.plans, self.data), 0
         by_data: dict[str, int] = {}
         for name, plan in (counted or loops).items():
-            amount = plan.assignment.steps * self.size_of(plan.assignment.step_size)
+            amount = self._amount_of(plan)
             if plan.job.epochs:
                 by_data[keys[name]] = max(amount, by_data.get(keys[name], 0))
             else:
@@ -340,8 +352,7 @@ def _data_keys(plans: Mapping[str, Plan], rule: DataRule) -> dict[str, str]:
             keys[name] = {"own": data.digest or name, "same": "", "as_in_0_5": data.digest}[rule]
             continue
         alike = [other for other in keys if not data.is_named_apart_from(plans[other].job.data)]
-        own = data.digest if data.digest and data.is_stable else f"{data.num_rows} rows"
-        keys[name] = keys[alike[0]] if alike else own
+        keys[name] = keys[alike[0]] if alike else data.digest or data.source
     return keys
 
 

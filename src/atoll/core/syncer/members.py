@@ -153,7 +153,9 @@ class Members:
         that costs a minute, so all sites are stopped. Nobody knows which one has the right data.
         """
         state, name = self.state, said.learner
-        others = self._jobs_beside(name)
+        # A site that is away may be about to restart with new data too.
+        away = {*state.roster.names(AWAY)} - self._joining().keys()
+        others = {who: job for who, job in self._jobs_beside(name).items() if who not in away}
         reason = said.plan and state.length.undeclared(name, said.plan.job, others, self.run)
         if not reason:
             return False
@@ -167,12 +169,12 @@ class Members:
         return True
 
     def _jobs_beside(self, name: str) -> dict[str, Job]:
-        """Those of the other trusted sites that are training, or are about to."""
+        """Those of the other trusted sites that haven't stopped training, or are about to begin."""
         state = self.state
         plans = {
             member.name: member.plan
             for member in state.trusted()
-            if member.state != AWAY and not member.has_stopped and state.phase != ENDED
+            if not member.has_stopped and state.phase != ENDED
         }
         plans |= {other: Plan.from_record(fields) for other, fields in self._joining().items()}
         return {other: (plan or Plan()).job for other, plan in plans.items() if other != name}
@@ -200,7 +202,7 @@ class Members:
         now = Situation(
             is_founding=self._is_founding(name),
             has_ended=state.phase == ENDED,
-            is_alone=not self._jobs_beside(name),
+            others=self._jobs_beside(name),
             before=state.sites[name].plan if name in state.sites else None,
         )
         fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
@@ -209,6 +211,10 @@ class Members:
         job, step_size = plan.job, max(1, plan.assignment.step_size)
         if job.data.num_rows and (job.data.digest or run.data == "same"):
             fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, self.settings.M))
+            book, digests = state.leases, [other.data.digest for other in now.others.values()]
+            is_unused = book.data and book.data not in digests and not state.length.adds_up
+            if is_unused and not book.is_for(plan, run) and run.data_rule != "own":
+                fields["replaces_data"] = "yes"  # the user has changed or mended it
             if run.share_skipped:  # the earlier run has read the first rows
                 all_steps = run.budget_steps * plan.assignment.division or plan.assignment.steps
                 fields["skipped_rows"] = str(int(run.share_skipped * all_steps) * step_size)

@@ -103,6 +103,8 @@ class Phases:
         assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
         self.state.proposed = phase
         fields = {"phase": phase, "why": why, "budget": str(self.state.length.total(self.run))}
+        if self.state.phase == INITIAL:
+            fields["initialiser"] = self.state.initialiser
         self.out.record("phase", fields, Reason(code or phase, why), wait)
 
     def entered(self) -> None:

@@ -546,11 +546,13 @@ class SyncerState:
         """Take the run's length and data from a trusted site, as far as the record says so."""
         # Until Atoll 0.5, records had no role, and every site was like a founder.
         old_role = FOUNDS if "sets_length" in fields or self.phase != ENDED else FOLLOWS
-        role, data = fields.get("role", old_role), fields.get("data", "as_in_0_5")
-        self.length.follow(name, plan, role, data, self.now_s)
-        if plan is not None and "lease_items" in fields and not self.leases.items:
-            size = int(fields["lease_items"])
-            self.leases = LeaseBook(plan.job.data.num_rows, size, plan.job.data.digest or "same")
+        role, rule = fields.get("role", old_role), fields.get("data", "as_in_0_5")
+        self.length.follow(name, plan, role, rule, self.now_s)
+        is_free = not self.leases.items or "replaces_data" in fields
+        if plan is not None and "lease_items" in fields and is_free:
+            data, size = plan.job.data, int(fields["lease_items"])
+            number = self.leases.next_number
+            self.leases = LeaseBook(data.num_rows, size, data.digest or "same", next_number=number)
             self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
 
     def _end_life(self, fields: dict[str, str]) -> None:
@@ -579,6 +581,8 @@ class SyncerState:
         goes_on = self.phase in (FINISHING, ENDED) and fields["phase"] == TRAINING
         if self.phase == INITIAL:
             self.new_site_s = self.length.founded_s = self.now_s
+            if initialiser := self.sites.get(fields.get("initialiser", "")):
+                self.length.begin_with(initialiser.plan or Plan())
             # Nothing is merged before this record, so the digests are those of version 0.
             digest = digest_of_weights(fragment.digest for fragment in self.fragments)
             self.initial_digest = digest if fields["phase"] == TRAINING else ""
