@@ -7,6 +7,7 @@ import math
 import pickle
 import threading
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 import torch
@@ -141,6 +142,7 @@ def test_model_that_is_never_called_is_refused_with_the_fix(
 
 
 def test_loop_that_never_asks_for_its_accumulation_is_stopped(syncer: ScriptedSyncer) -> None:
+    syncer.protocol = replace(syncer.protocol, M=2)
     model = Words()
     optimizer = torch.optim.AdamW(model.parameters())
     joining = {"invite": syncer.invite, "name": "ann", "options": SOON}
@@ -153,6 +155,7 @@ def test_loop_that_never_asks_for_its_accumulation_is_stopped(syncer: ScriptedSy
 def test_site_notices_a_trainer_that_does_not_follow_it(
     syncer: ScriptedSyncer, mistake: str
 ) -> None:
+    syncer.protocol = replace(syncer.protocol, M=2)
     site = atoll.Site(syncer.invite, "ann", SOON, atoll.Library("torch", last_tried="1.0"))
     site.assign(atoll.Job(accumulation=12, steps=9))
     with site.join(Words()) as learner:

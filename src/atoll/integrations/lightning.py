@@ -145,6 +145,7 @@ class AtollCallback(Callback):
         A step may install new weights. That is only safe now: between two optimizers' steps, as in
         a GAN, a graph may still be waiting for its backward pass.
         """
+        self._site.resume()  # an earlier callback may have saved a checkpoint
         self.learner.show(**trainer.callback_metrics)
         if self._has_stepped:
             self._has_stepped = False

@@ -39,6 +39,7 @@ from atoll.protocol.invite import Invite, read_invite
 
 TOO_LARGE_STEPS = 3
 """One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
+NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
 NO_CLIPPING = 1e18
 
 
@@ -201,7 +202,7 @@ class Site:
         if self._pause is not None:
             raise self._misfit("the trainer took a step during a `pause`")
         if self._num_steps == 1 and self.learner.ignores_leases and not self.learner.why_over:
-            raise self._misfit("the trainer doesn't read the loader that was given to `share`")
+            raise self._misfit(NOT_READ)
         assigned = self.assignment.accumulation
         is_too_large = self.assignment.division > 1 and num_batches > assigned
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0

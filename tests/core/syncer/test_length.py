@@ -6,6 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -220,6 +222,18 @@ def test_later_site_changes_neither(run: dict[str, int], name: str, job: Job) ->
     for _ in range(2):  # also after its restart
         found.join(name, job)
         assert found.steps == 40 and found.core.state.length.total(found.core.run) == 320
+
+
+JOBS = [REEFS, DESERTS, replace(REEFS, data=replace(REEFS.data, batch_size=64, num_batches=13))]
+
+
+@given(st.lists(st.tuples(st.sampled_from("bcd"), st.sampled_from([*JOBS, None, "crash"]))))
+def test_nobody_changes_a_run_in_which_a_founder_trains(events: list[tuple[str, Any]]) -> None:
+    run = begun(REEFS)
+    for name, job in events:
+        run.crash(name) if job == "crash" else run.join(name, job)
+    assert (run.steps, run.core.state.length.planned) == (300, 2400)
+    assert not run.news["a"].refused
 
 
 class Larger(Payload):

@@ -136,8 +136,10 @@ def test_charts_go_on_after_the_count_of_steps_has_fallen(tmp_path: Path, page: 
         past.figures[index] = past.figures[index]._replace(steps=past.figures[index].steps // 2)
     file.write_text(saved(past, {}), encoding="utf-8")
     page.get(file.as_uri())
-    steps, last_drawn = page.execute_script(
-        "return [charts.loss.data[0], charts.loss.series[0].idxs[1]]"
-    )
-    assert steps == sorted(steps) and steps[-1] == past.figures[-1].steps > 0
-    assert last_drawn == len(steps) - 1 and complaints(page) == []
+    point = "const m = document.getElementById('moment'); m.value = arguments[0];"
+    shown = []
+    for moment in (500, 700, 800, 990):
+        page.execute_script(f"{point} m.dispatchEvent(new Event('input'))", moment)
+        time.sleep(0.3)
+        shown.append(float(text(page, "#loss .u-value").replace("k", "e3")))
+    assert shown == sorted(set(shown)) and complaints(page) == []
