@@ -141,5 +141,6 @@ def test_charts_go_on_after_the_count_of_steps_has_fallen(tmp_path: Path, page: 
     for moment in (500, 700, 800, 990):
         page.execute_script(f"{point} m.dispatchEvent(new Event('input'))", moment)
         time.sleep(0.3)
-        shown.append(float(text(page, "#loss .u-value").replace("k", "e3")))
+        number, *unit = text(page, "#loss .u-value").split()
+        shown.append(float(number) * (1000 if unit else 1))
     assert shown == sorted(set(shown)) and complaints(page) == []

@@ -161,11 +161,13 @@ class Members:
             return False
         if any(other in state.asking for other in others):
             return True  # it asks again, and by then the others are members
-        if self._is_founding(name):
-            for member in state.trusted():
-                self._tell_refused(member.name, member.process, member.incarnation, reason)
-                self._depart(member, LOST, reason.sentence, state.now_s, missing=HAS_OTHER_DATA)
-        self._reject(said, reason)
+        if not self._is_founding(name):
+            self._reject(said, reason)
+            return True
+        self._tell_refused(name, said.process, said.incarnation, reason)
+        for member in state.trusted():
+            self._tell_refused(member.name, member.process, member.incarnation, reason)
+            self._depart(member, LOST, reason.sentence, state.now_s, missing=HAS_OTHER_DATA)
         return True
 
     def _jobs_beside(self, name: str) -> dict[str, Job]:
