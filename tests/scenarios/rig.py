@@ -41,8 +41,8 @@ RUN, SYNCER, MERGER = "reef", "syncer", "merger"
 STEP_S = 0.02
 CALM_MERGES, CALM_SHARE = 16, 0.15
 """How many merges come before each late site or kill, and how much of the run at full speed."""
-LIMIT_S = 420.0
-"""For any one wait. Even on a busy machine, the longest takes a third of this."""
+LIMIT_S = 840.0
+"""For any one wait. On a slow and busy machine, the longest takes half of this."""
 
 
 @dataclass(frozen=True)

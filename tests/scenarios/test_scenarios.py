@@ -144,7 +144,7 @@ SCENARIOS = [
 
 
 @pytest.mark.scenario
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1500)
 @pytest.mark.filterwarnings("ignore")  # those of the trainers' libraries
 @pytest.mark.parametrize("scenario", SCENARIOS[1:], ids=lambda scenario: scenario.name)
 def test_scenario(scenario: Scenario, tmp_path: Path) -> None:

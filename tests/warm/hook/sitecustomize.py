@@ -18,7 +18,9 @@ PASSED_ON = (signals.SIGHUP, signals.SIGINT, signals.SIGQUIT, signals.SIGTERM, s
 def program():
     """How to run this process's program, such as ("-m", "atoll"). None if a fork wouldn't do."""
     words = [word for word in sys.orig_argv[1 : -len(sys.argv) + 1 or None] if word not in FLAGS]
-    if "PYTHONHASHSEED" in os.environ or sys.warnoptions:
+    # `atoll run` only wants the same hashes at all sites, and all forks have the server's.
+    has_own_hashes = os.environ.get("PYTHONHASHSEED") not in (None, os.environ.get("ATOLL_SEED"))
+    if has_own_hashes or sys.warnoptions:
         return None
     if len(words) == 2 and words[0] in ("-m", "-c"):
         return tuple(words)
