@@ -1,9 +1,9 @@
 """Guesses which words of a command name its training data. If those differ between two sites, the
 user has said that the sites have their own data (`core/syncer/length.py`).
 
-    train.py --data_dir shards/a --output_dir out-a --batch 8        shards/a
-    train.py a.jsonl                                                 a.jsonl
-    trl sft --config a.yaml                                          its line `dataset_name: ...`
+    train.py data_dir=shards/a output_dir=out-a batch=8        shards/a
+    train.py a.jsonl                                           a.jsonl
+    trl sft --config a.yaml                                    its line `dataset_name: ...`
 
 A word that we miss only makes the run ask for a setting. A wrong one could double the run. So an
 option only counts if its name is a customary one for data.

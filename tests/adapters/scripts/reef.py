@@ -22,8 +22,10 @@ NUM_ROWS, BATCH_SIZE, ACCUMULATION, RATE = 4800, 8, 2, 1e-3
 NUM_STEPS = NUM_ROWS // (BATCH_SIZE * ACCUMULATION)
 WIDTH, NUM_CLASSES = 32, 4
 SITE = os.environ.get("ATOLL_NAME", "alone")
-ROW_S = 0.0 if SITE == "alone" else 0.004
-"""Stands for the time of a row on a GPU."""
+ROW_S = 0.0 if SITE == "alone" else 0.03
+"""Stands for the time of a row on a GPU. On a busy machine, the reports and the run's end can
+take three seconds there and back, which has to be a small part of the run.
+"""
 
 _dice = torch.Generator().manual_seed(0)
 FEATURES = torch.randn(NUM_ROWS + 1000, WIDTH, generator=_dice)
