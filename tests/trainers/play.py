@@ -79,7 +79,8 @@ class Player:
             down_code = self._run(folder, "down", ["atoll", "down", "run"])
         received, saved = self._received(folder), self._saved(folder)
         if code != 0:
-            errors = re.findall(r"\b\w+Error: .*", (folder / "up.log").read_text())
+            shown = (folder / "up.log").read_text()
+            errors = re.findall(r"(?m)^  \| .*?\b(\w+Error: .*)", shown)  # in a crash's output
             last_words = _last_line(folder / "up.log")
             has_advice = code == 2 and not errors and "exited with code" not in last_words
             return Together(num_sites, received, errors[0] if errors else last_words, has_advice)

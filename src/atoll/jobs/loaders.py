@@ -102,17 +102,25 @@ def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
     """
     if not loader.num_workers:
         return fingerprint(loader.dataset)
-    only_row: Any = [loader.dataset]
     worker = DataLoader(
-        only_row,
+        _OnlyFingerprint(loader.dataset),
         batch_size=None,
         num_workers=1,
-        collate_fn=fingerprint,
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator(),  # or it would draw from the script's random numbers
     )
     ((num_rows, digest, is_stable),) = worker
     return num_rows, digest, is_stable
+
+
+class _OnlyFingerprint(IterableDataset[Any]):
+    """A stream, because trainers such as axolotl replace how torch fetches rows by their index."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __iter__(self) -> Iterator[tuple[int, str, bool]]:
+        yield fingerprint(self._dataset)
 
 
 def fingerprint(dataset: Any) -> tuple[int, str, bool]:

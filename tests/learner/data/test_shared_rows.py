@@ -77,3 +77,21 @@ def test_trainer_that_reads_another_loader_is_stopped(tmp_path: Path) -> None:
 )
 def test_only_a_plain_shuffle_is_replaced(options: dict[str, Any], order: str) -> None:
     assert atoll.data_of(DataLoader(ROWS, 4, **options)).order == order
+
+
+class OpenedInWorker(data.Dataset[int]):
+    def __len__(self) -> int:
+        return len(ROWS)
+
+    def __getitem__(self, index: int) -> int:
+        assert data.get_worker_info() is not None
+        return index
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_only_a_worker_reads_rows_for_the_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """axolotl replaces torch's fetcher by one that only takes lists of indices."""
+    monkeypatch.setattr("torch.utils.data._utils.fetch._MapDatasetFetcher", None)
+    loader = DataLoader(OpenedInWorker(), 4, num_workers=1, multiprocessing_context="fork")
+    assert atoll.data_of(loader) == atoll.data_of(DataLoader(ROWS, 4))
