@@ -57,24 +57,25 @@ def summary(status: Status) -> str:
 
 def share_merged(status: Status) -> str:
     """The share of the trained tokens that was merged. The rest was late, overwritten or lost."""
-    return f"{min(1.0, status['merged'] / max(1, status['trained'])):.0%}"
+    older = min(1.0, status["merged"] / max(1, status["trained"]))  # a status of Atoll 0.5
+    return f"{status.get('share_merged', older):.0%}"
 
 
 def data_seen(status: Status) -> list[str]:
-    """How much of the sites' own data is in the model, a line for each of the first data sets."""
+    """What the models have received, and how much of each of the first data sets is merged."""
     seen = status.get("seen", {})
     all_steps = sum(site["counted"] for site in seen.values())
     holders: dict[str, list[str]] = {}
     if all_steps and len(seen) > 1:
         for name, site in seen.items():
             holders.setdefault(site.get("data", name), []).append(name)
-    lines = []
+    lines = list(status.get("findings", ()))
     for names in list(holders.values())[:MAX_SITES]:
         steps = sum(seen[name]["counted"] for name in names)
         line = f"the model has seen {steps:,.0f} steps of the data of {enumerated(names)}"
         passes = sum(seen[name]["passes"] for name in names)
         if passes:
-            line += f" ({passes:.1f} passes)"
+            line += f" (as many rows as {passes:.1f} passes)"
         if status["by_shares"]:
             line += f", {steps / all_steps:.0%} of its training"
         lines.append(line)

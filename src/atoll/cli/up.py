@@ -74,6 +74,13 @@ def up(
             "or `unlike`, for own data of one kind or of several, and `same`.",
         ),
     ] = "",
+    allow_duplicate_work: Annotated[
+        bool,
+        typer.Option(
+            "--allow-duplicate-work",
+            help="Go on even if no time is saved, or if two sites train on the same batches.",
+        ),
+    ] = False,
     corrections: Annotated[
         list[str] | None,
         typer.Option(
@@ -130,6 +137,7 @@ def up(
     """
     launch: dict[str, Any] = {"setup": setup, "secrets": secrets, "image": image, "at": at}
     launch["wait_for_optimizer"] = wait_for_optimizer
+    run = {"data": data, "allow_duplicate_work": allow_duplicate_work}
     if continues and is_new:
         raise SettingsError("pass either --continue or --new")
     repeat = REPEAT
@@ -140,7 +148,7 @@ def up(
         launch["command"] = shlex.join(words)
         name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
         tables = {
-            "run": {"run": name, "budget_steps": steps} | ({"data": data} if data else {}),
+            "run": {"run": name, "budget_steps": steps} | {key: run[key] for key in run if run[key]},
             "job": _job_table(corrections or []),
             "launch": {key: value for key, value in launch.items() if value},
         }
@@ -151,7 +159,7 @@ def up(
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
-    elif name or steps or data or corrections or gpus or any(launch.values()):
+    elif name or steps or corrections or gpus or any((launch | run).values()):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:
         assert words is not None

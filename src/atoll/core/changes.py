@@ -7,6 +7,7 @@ A site prints its own lines at its first step. The syncer words the same for all
     steps  about 120 at each site for the run's 120, if the 4 sites do equal shares
     rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
     data   sites with the same data divide each epoch. The script's seed is replaced
+    model  it received 8 rows in the first step
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
 """
@@ -20,6 +21,7 @@ from dataclasses import dataclass
 from atoll.core.job import WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
+from atoll.core.received import Received
 from atoll.core.scaling import scaled_rate
 from atoll.core.syncer.causes import enumerated
 
@@ -48,6 +50,7 @@ class SiteChanges:
     plan: Plan | None
     run: RunProgress
     num_sites: int
+    received: Received = Received()
 
     def by_subject(self) -> dict[str, str]:
         """A sentence for each subject that has one."""
@@ -60,6 +63,7 @@ class SiteChanges:
             "steps": self._steps(plan),
             "rate": self._rate(plan),
             "data": self._data(plan),
+            "model": self._model(),
             "files": plan.remarks.files,
             "job": f"{', '.join(facts)}. {TO_CORRECT}",
         }
@@ -111,6 +115,14 @@ class SiteChanges:
         if power > 1 and plan.job.optimizer == "adam":
             text += f", and Adam's beta1 to the power {power:g}"
         return f"{text}. The trainer's logs show the config's rate"
+
+    def _model(self) -> str:
+        """The only line that is observed."""
+        if not self.received.first_rows:
+            return "what it receives is unknown, so Atoll can't check the sites' batches"
+        rows = self.received.first_rows
+        later = ", before slices began" if self.run.part != WHOLE else ""
+        return f"it received {rows:,} row{'s' * (rows > 1)} in the first step{later}"
 
     def _data(self, plan: Plan) -> str:
         reading = plan.assignment.reading

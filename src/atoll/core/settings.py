@@ -245,6 +245,8 @@ class RunSettings:
     divide_batch: bool = True
     """Whether each site trains on a part of the config's batch. With `false`, each site gets the
     whole batch: trainers then divide the steps, and other loops save no time."""
+    allow_duplicate_work: bool = False
+    """Go on even if each site would do all of the work, or if two train on the same batches."""
     done_before: float = 0.0
     """How far the earlier run had come whose model this run continues, from 0 to 1. `atoll up` sets
     it. With 1, the earlier run was complete, and this run has its whole length."""

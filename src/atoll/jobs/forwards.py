@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from atoll.jobs.inputs import Inputs, tensors_in
 from atoll.learner import Learner, LearnerOverError
 from atoll.patching import not_copied
 
@@ -36,10 +37,10 @@ def after_each_step(learner: Learner, report_step: Callable[[], None]) -> None:
 
 
 class Forwards:
-    """Watches a model's forward passes to count tokens and report long evaluations."""
+    """Watches a model's forward passes to see its inputs, and to report long evaluations."""
 
-    def __init__(self, learner: Learner):
-        self._learner = learner
+    def __init__(self, learner: Learner, inputs: Inputs):
+        self._learner, self._inputs = learner, inputs
         self._lock = threading.Lock()
         """DataParallel calls the model in a thread for each card."""
         self._evaluation = ExitStack()
@@ -70,8 +71,9 @@ class Forwards:
             if trains:
                 self._evaluation.close()
                 self._tokens += num_tokens((args, kwargs))
+                self._inputs.see((args, kwargs))
                 self.loss = next(
-                    (tensor.detach() for tensor in _tensors(output) if not tensor.dim()), None
+                    (tensor.detach() for tensor in tensors_in(output) if not tensor.dim()), None
                 )
             elif self._learner.misses_steps:  # false once the pause has been announced
                 self._evaluation.enter_context(self._learner.busy("evaluation"))
@@ -79,16 +81,8 @@ class Forwards:
 
 def num_tokens(batch: object) -> int:
     """A batch's token count: the size of its largest integer tensor, or else the batch size."""
-    tensors = [tensor for tensor in _tensors(batch) if tensor.dim()]
+    tensors = [tensor for tensor in tensors_in(batch) if tensor.dim()]
     whole = [tensor.numel() for tensor in tensors if not tensor.is_floating_point()]
     return max(whole or [len(tensor) for tensor in tensors], default=0)
 
 
-def _tensors(batch: object) -> Iterator[Tensor]:
-    if isinstance(batch, Tensor):
-        yield batch
-    elif isinstance(batch, Mapping):
-        yield from _tensors(list(batch.values()))
-    elif isinstance(batch, list | tuple):
-        for part in batch:
-            yield from _tensors(part)

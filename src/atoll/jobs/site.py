@@ -24,6 +24,7 @@ from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
 from atoll.jobs.final_model import install_final_model, tell_loop_has_ended
 from atoll.jobs.forwards import Forwards, num_tokens
+from atoll.jobs.inputs import Inputs
 from atoll.jobs.library import Library
 from atoll.jobs.loaders import shuffle_per_learner
 from atoll.jobs.shared_rows import divide_rows
@@ -130,7 +131,10 @@ class Site:
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
         options = _with_copy_in(str(folder), self._options)
         self.learner = join_with(plan, self._local, self._invite, self._name, options)
-        self._forwards = Forwards(self.learner)
+        group = self.learner.data_group
+        key = self.learner.terms.checksum_key if group.group == 0 else ""
+        self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
+        self._forwards = Forwards(self.learner, self._inputs)
         self._pause, self._slicer, self._is_over = None, None, False
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         return self.learner
@@ -169,6 +173,7 @@ class Site:
         self.resume()
         self._num_batches += 1
         self._tokens += num_tokens(batch)
+        self._inputs.see(batch)
 
     def step(self, *, loss: Scalar | None = None, tokens: int = 0, applied: bool = True) -> bool:
         """Call this after each optimizer step, when no backward pass is pending. It may change the
@@ -178,6 +183,8 @@ class Site:
         If `atoll up` or `atoll run` has told the site to stop, this ends the process.
         """
         self._check_step()
+        self._inputs.end_step()
+        self.learner.received = self._inputs.received
         tokens += self._counted_tokens()
         loss = self._forwards.loss if loss is None else loss
         self._is_over = not self.learner.step(tokens=tokens, loss=loss, applied=applied)

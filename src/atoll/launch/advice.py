@@ -16,6 +16,9 @@ UNDER_UP = {
     r'set data = "(own|same)" under \[run\](, and restart the syncer)?': (
         r'add `--data \1` (in a run file: data = "\1" under [run])'
     ),
+    r"set allow_duplicate_work = true under \[run\], and restart the syncer": (
+        "add --allow-duplicate-work (in a run file: allow_duplicate_work = true under [run])"
+    ),
     r"restart the (sites|syncer)": "{repeat}",
     # `--reinvite` writes a new invite once `remove` has deleted the old one from the run's folder.
     r"ask for a new one: `atoll invite RUN NAME`[^.]*": (

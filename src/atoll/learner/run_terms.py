@@ -164,6 +164,8 @@ class RunTerms:
     has_length: bool = True
     """Whether the run file has a budget. Otherwise the sites' jobs set the length."""
     is_guest: bool = False
+    checksum_key: str = field(default="", repr=False)
+    """Only trusted sites get it."""
     job: JobSettings = field(default_factory=JobSettings)
 
     @property

@@ -50,7 +50,8 @@ _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
     "step epoch block merged merged_cut budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog period lease_items step_size steps_ahead origins done_step "
-    "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped"
+    "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped "
+    "tokens_before rows first_rows sample"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
@@ -68,7 +69,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
     "rate_factor": _from(1 / LARGEST_FACTOR, LARGEST_FACTOR),
     "momentum_power": _from(1, 2 * LARGEST_FACTOR),
-    **dict.fromkeys(("batch", "reading"), _CODE.fullmatch),
+    **dict.fromkeys(("batch", "reading", "checksum"), _CODE.fullmatch),
     "accumulation": _from(1, LARGEST),
     "division": _from(1, LARGEST_FACTOR**2),
     "figures": _are_figures,

@@ -82,6 +82,11 @@ def run_id(secret: Secret) -> str:
     return _seal(secret.reveal(), "atoll run")[:16]
 
 
+def checksum_key(secret: Secret) -> str:
+    """What trusted sites key the checksums of their batches with."""
+    return _seal(secret.reveal(), "atoll checksums")
+
+
 @dataclass(frozen=True)
 class Pass:
     """A pass for one learner, or for all whose names match a pattern such as `gpu-*`.

@@ -288,7 +288,7 @@ class SyncerService:
         checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self._reception).routes(root))
-        handlers = Handlers(self._reception, self._board, self.history)
+        handlers = Handlers(self._reception, self._board, self.history, self.options.secret)
         commands = [*handlers.commands(root), *self._transfers.commands(root)]
         app.add_routes([*handlers.routes(), *map(route, commands)])
         app.router.add_route("*", "/{anything:.*}", _nothing_here)

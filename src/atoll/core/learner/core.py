@@ -324,6 +324,8 @@ class LearnerCore:
             initial_digest="" if state.begun else state.own_digest,
             steps_ahead=0 if state.has_stopped else state.loop.steps_ahead,
             origins=state.origins,
+            tokens_before=state.tokens_before,
+            received=state.loop.received,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 

@@ -30,6 +30,7 @@ this round from a's side.
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
     length.py    how long the run is
     leases.py    who trains on what     with loops.py (slices, for loops that we don't know)
+    check.py     what the models received
     news.py      what learners are told
 
 They share one state (`state.py`).
@@ -246,7 +247,9 @@ class SyncerCore:
         is_due_news = (is_unheard or stepped) and now_s >= member.told_s + self.settings.beat_s
         if is_back or is_due_news or member.has_stopped != had_stopped:
             self._out.notify([member.name])
-        if is_newer and said.leaving:
+        if is_newer:
+            self._members.check_batches(member)
+        if is_newer and said.leaving and state.roster.present(member.name):
             self._members.leave(member)
 
     def _count_step(self, member: Member) -> None:

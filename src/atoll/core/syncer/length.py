@@ -96,6 +96,8 @@ class WholeLoops:
     """The sites that divide each batch, in the order of their `slices`."""
     slices: list[BatchSlice] = field(default_factory=list)
     """After the crew's come those that are kept for sites which haven't joined yet."""
+    have_overlapped: bool = False
+    """Whether the batch has ever been too small to give each site a slice of its own."""
 
     def limit(self, length: int) -> int:
         """See `Budget`."""

@@ -122,6 +122,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
             return
     before = [loops.slice_of(member.name) for member in members]
     loops.crew, loops.slices = crew, slices
+    loops.have_overlapped |= any(part.start == 0 for part in slices[1:])
     for member, part in zip(members, before, strict=True):
         if member.step and part != loops.slice_of(member.name):
             member.timed_step, member.timed_s = member.step + PREFETCHED_STEPS, NEVER

@@ -29,7 +29,7 @@ from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.job import Job
 from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.syncer import loops, progress, scaling, shares
+from atoll.core.syncer import check, loops, progress, scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.leases import lease_size
 from atoll.core.syncer.length import NO_LENGTH, NO_LENGTH_YET, Situation
@@ -53,7 +53,7 @@ BEATS_OF_LIFE = 3
 """A process that is silent for this many beats is dead, even if its connection looks alive."""
 ENDED_BY = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
 
-HAS_OTHER_DATA = "it was stopped, because the sites have different data"
+WAS_STOPPED = "it was stopped, and has said why"
 LONGEST_QUOTE = 120
 """The status shortens a longer text, which would cut off its closing quotation mark."""
 
@@ -165,10 +165,26 @@ class Members:
             self._reject(said, reason)
             return True
         self._tell_refused(name, said.process, said.incarnation, reason)
-        for member in state.trusted():
-            self._tell_refused(member.name, member.process, member.incarnation, reason)
-            self._depart(member, LOST, reason.sentence, state.now_s, missing=HAS_OTHER_DATA)
+        self._stop(state.trusted(), reason)
         return True
+
+    def check_batches(self, member: Member) -> None:
+        """Stop sites that train on the same batches: all at the run's start, or else the newer."""
+        state = self.state
+        twin = check.note(state, member)
+        if twin is None or self.run.allow_duplicate_work or state.phase in (FINISHING, ENDED):
+            return
+        newer = max(member, twin, key=lambda each: each.incarnation)
+        is_early = not state.tally.compared and state.progress <= state.length.total(self.run) / 2
+        is_start = newer.name in state.length.founders and (is_early or not state.spent)
+        self._stop(state.trusted() if is_start else [newer], check.same_batches(member, twin))
+
+    def _stop(self, members: list[Member], reason: Reason) -> None:
+        """End these lives, for a mistake that only the user can mend."""
+        for member in members:
+            self.state.stop(member, reason)
+            self._tell_refused(member.name, member.process, member.incarnation, reason)
+            self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
 
     def _jobs_beside(self, name: str) -> dict[str, Job]:
         """Those of the other trusted sites that haven't stopped training, or are about to begin."""
@@ -235,6 +251,8 @@ class Members:
                 f"{name}'s model doesn't match this run's ({said.layout}, {self.run.layout}): "
                 "the architecture or the frozen parameters differ",
             )
+        if reason := state.why_stopped(name, said.process):
+            return reason
         is_member = present is not None and present.process == said.process
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
         if state.was_replaced(name, said.process) or (has_old_life and not is_member):

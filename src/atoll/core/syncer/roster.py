@@ -91,6 +91,8 @@ class Member:
     timed_step: int = 2
     timed_s: float = NEVER
     """From which step, and since when, its steps are timed for `loops.py`."""
+    samples: dict[int, str] = field(default_factory=dict)
+    """The checksums of its inputs, see `check.py`."""
 
     @property
     def has_stopped(self) -> bool:

@@ -349,6 +349,12 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
 # ---------------------------------------------------------------- for people
 
 
+def share_counted(state: SyncerState) -> float:
+    """How much of the merged work has counted."""
+    steps = math.fsum(site.steps for site in state.sites.values())
+    return math.fsum(site.counted for site in state.sites.values()) / steps if steps else 1.0
+
+
 def choice(state: SyncerState, run: RunSettings) -> str:
     """How work counts in this run, and why."""
     if are_in_force(state, run):

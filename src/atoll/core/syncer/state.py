@@ -37,7 +37,7 @@ from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
 from atoll.core.plans import Plan, difference
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
     UsualStep,
@@ -178,6 +178,8 @@ class Tally:
     """How long rounds were allowed to wait for slow learners; `waited_s` is how long they did."""
     waited_s: float = 0.0
     dropped: dict[str, int] = field(default_factory=dict)
+    compared: int = 0
+    """How often two sites' batches were found to differ (`check.py`)."""
 
 
 @dataclass(slots=True)
@@ -222,6 +224,17 @@ class TrustedSite:
     counted: float = 0.0
     signs: Signs = field(default_factory=Signs)
     losses: RecentLosses = field(default_factory=RecentLosses)
+    process_rows: int = 0
+    process_tokens: int = 0
+    """What its latest process has trained on. The next two add up its earlier processes."""
+    earlier_rows: int = 0
+    earlier_tokens: int = 0
+
+    def begin_process(self) -> None:
+        """A new process counts from 0."""
+        self.earlier_rows = capped_sum(self.earlier_rows, self.process_rows)
+        self.earlier_tokens = capped_sum(self.earlier_tokens, self.process_tokens)
+        self.process_rows = self.process_tokens = 0
 
 
 @dataclass(slots=True)
@@ -276,6 +289,8 @@ class SyncerState:
     """For each learner, another process that wants its name (see `members.py`)."""
     from_newer_copy: dict[str, Rival] = field(default_factory=dict)
     """For each learner, a process that has seen a newer copy of the run (see `members.py`)."""
+    stopped: dict[str, Reason] = field(default_factory=dict)
+    """Processes that were stopped for their data, in case they haven't heard that."""
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
@@ -432,6 +447,14 @@ class SyncerState:
         """Whether a newer process has taken over this process's name."""
         return _key(name, process) in self.replaced
 
+    def stop(self, member: Member, reason: Reason) -> None:
+        """Don't let this member's process join again."""
+        remember(self.stopped, _key(member.name, member.process), reason)
+
+    def why_stopped(self, name: str, process: str) -> Reason | None:
+        """What `stop` was told about this process, if anything."""
+        return self.stopped.get(_key(name, process))
+
     def forget(self, member: Member) -> None:
         """Remove a member whose life is over and whose work is settled, and free its data."""
         self.leases.give_back(member.incarnation)
@@ -496,6 +519,7 @@ class SyncerState:
         before = self.processes.get(name, process)
         if before != process:
             remember(self.replaced, _key(name, before), incarnation)
+            self.sites.get(name, TrustedSite()).begin_process()
         remember(self.processes, name, process)
         member = new_member(name, process, incarnation, settings.P)
         if old is not None:

@@ -10,7 +10,7 @@ from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, loops, pacing, progress, scaling, shares
+from atoll.core.syncer import check, ending, loops, pacing, progress, scaling, shares
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.news import progress_for
@@ -42,6 +42,8 @@ class CoreStatus(TypedDict, total=False):
     budget: int
     merged_steps: int
     budget_steps: int
+    share_merged: float
+    """Of all that was trained. The rest is on its way, was lost, or ran too far ahead."""
     share_trained: float
     """From 0 to 1, with work that isn't merged yet."""
     share_done: float
@@ -57,6 +59,8 @@ class CoreStatus(TypedDict, total=False):
     """See `shares.bad_fit`."""
     changes: list[str]
     """What Atoll changes in the sites' training (`core/changes.py`)."""
+    findings: list[str]
+    """What the models have received (`check.py`)."""
     late_loops: list[str]
     """A warning for each site that the run won't wait for."""
     seen: dict[str, shares.Seen]
@@ -69,7 +73,7 @@ class CoreStatus(TypedDict, total=False):
 
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
-    roster, book = state.roster, state.leases
+    roster, book, trained = state.roster, state.leases, check.trained_tokens(state)
     pace, bad_fit = pacing.explained(state.pace, settings.H), shares.bad_fit(state, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     remark = (  # the most important one
@@ -107,18 +111,20 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "live": len(roster.names(LIVE)),
         "busy": len(roster.names(BUSY)),
         "away": len(roster.names(AWAY)),
-        "trained": state.trained,
+        "trained": trained,
         "merged": state.merged,
         "budget": final_tokens,
         # Both are 0 if the budget is in tokens.
         "merged_steps": 0 if run.budget_tokens else state.length.in_config_steps(spent, run),
         "budget_steps": 0 if run.budget_tokens else state.length.in_config_steps(length, run),
+        "share_merged": min(1.0, shares.share_counted(state) * state.merged / max(1, trained)),
         "share_trained": share_trained,
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
+        "findings": check.findings(state),
         "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
@@ -132,7 +138,9 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     members = state.trusted()
     num_sites = max(settings.M, len(members))
     sites = {
-        member.name: SiteChanges(member.plan, progress_for(state, run, member), num_sites)
+        member.name: SiteChanges(
+            member.plan, progress_for(state, run, member), num_sites, member.said.received
+        )
         for member in members
     }
     return lines_of(sites)

@@ -44,7 +44,7 @@ from atoll.protocol.constants import (
 )
 from atoll.protocol.limits import LARGEST
 from atoll.protocol.model_files import MODEL_FILES_BYTES
-from atoll.protocol.passes import ANYBODY
+from atoll.protocol.passes import ANYBODY, Role, Secret, checksum_key
 from atoll.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.api.authorize import HEALTH, PAGE
@@ -81,8 +81,10 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Handlers:
     """The handlers for everything but fragments."""
 
-    def __init__(self, reception: Reception, board: StatusBoard, history: History) -> None:
-        driver = reception.driver
+    def __init__(
+        self, reception: Reception, board: StatusBoard, history: History, secret: Secret
+    ) -> None:
+        driver, self._checksum_key = reception.driver, checksum_key(secret)
         self._driver, self._reception, self._board = driver, reception, board
         self._history = history
         self._context = driver.context
@@ -175,6 +177,8 @@ class Handlers:
         if run and run.state.sites and not run.state.length.step_size:  # as in a run of Atoll 0.4
             plain["divide_batch"] = False  # it counts steps, whatever their rows
         plain["is_guest"] = call.pass_.is_guest
+        if call.pass_.allows(Role.TRUSTED):
+            plain["checksum_key"] = self._checksum_key
         plain["conventions"] = (await self._work(self._files.read)).conventions
         return Result(body=msgspec.json.encode(plain))
 

@@ -1,0 +1,127 @@
+"""Observes what a model receives, without waiting for its device: rows, and a few checksums.
+
+A *sample* is `SAMPLE_BATCHES` batches in a row. Samples begin at batch 0, 16, 32, 64, and so on. A
+batch's checksum is worked out on its device, and read at a later step. A sample's checksum is keyed
+with a secret of the run, so it says nothing about the data to anybody else.
+
+A sample is left out if equal checksums at two sites would prove nothing:
+
+    its batches were prefetched before the site joined    they are the same everywhere
+    fewer than half of its batches are different          as with a tiny data set
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+
+import torch
+from torch import Tensor
+
+from atoll.core.received import Received
+from atoll.learner.device_scalars import DeviceScalars
+from atoll.tensors.describe import is_sharded
+
+SAMPLE_BATCHES = 16
+"""With eight different batches, two shuffles agree by chance less than once in 40,000."""
+MOST_VALUES = 2**16
+"""Of a larger tensor, only about so many values are used."""
+ODD = 0x2545F4914F6CDD1D
+
+
+class Inputs:
+    """Call `see` with each training batch, and `end_step` after each step.
+
+    Without a `key`, only rows are counted. `replicas` is how many processes get as many rows.
+    """
+
+    def __init__(self, key: str, replicas: int) -> None:
+        self._key, self._replicas = key.encode(), replicas
+        self.received = Received()
+        self.prefetched_steps = 0
+        """How many of the first steps may have batches from before the site joined."""
+        self._num_batches = self._num_steps = 0
+        self._step: list[torch.Size] = []
+        self._sample: dict[str, Tensor] = {}
+        self._scalars = DeviceScalars()
+        self._pending: list[tuple[int, str]] = []
+        """The number and the salt of each sample in `_scalars`."""
+
+    def see(self, batch: object) -> None:
+        """The model trains on this. Tensors that have been computed from weights don't count."""
+        tensors = [tensor for tensor in tensors_in(batch) if _is_data(tensor)]
+        if not tensors:
+            return
+        self._step.append(tensors[0].shape)
+        number, self._num_batches = self._num_batches, self._num_batches + 1
+        if self._key and _sample_of(number) is not None:
+            for place, tensor in enumerate(tensors):
+                self._sample[f"{number}/{place}"] = _checksum(tensor)
+
+    def end_step(self, salt: str = "") -> list[torch.Size]:
+        """Update `received`. Returns the shape of the first input in each of the step's batches.
+
+        Samples with different `salt` never agree, as for two passes over the data.
+        """
+        shapes, self._step = self._step, []
+        self._num_steps += 1
+        rows = self._replicas * sum(shape[0] for shape in shapes)
+        received = self.received
+        received = received._replace(rows=received.rows + rows)
+        if self._num_steps == 1:
+            received = received._replace(first_rows=rows)
+        self._send_whole_samples(salt)
+        for checksums in self._scalars.take():
+            number, salt = self._pending.pop(0)
+            by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
+            batches = [tuple(value for _, value in parts) for _, parts in by_batch]
+            if 2 * len(set(batches)) >= SAMPLE_BATCHES:
+                keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
+                received = received._replace(sample=number, checksum=keyed.hexdigest()[:16])
+        self.received = received
+        return shapes
+
+    def _send_whole_samples(self, salt: str) -> None:
+        """Begin to copy their checksums from the device."""
+        for first, group in groupby(list(self._sample), lambda name: _sample_of(_batch_of(name))):
+            if first is not None and first + SAMPLE_BATCHES <= self._num_batches:
+                checksums = {name: self._sample.pop(name) for name in group}
+                if self._num_steps > self.prefetched_steps:
+                    self._scalars.give(checksums)
+                    self._pending.append((first, salt))
+
+
+def _sample_of(batch: int) -> int | None:
+    """The first batch of the sample that has this batch, if any has."""
+    first = 0 if batch < SAMPLE_BATCHES else 1 << (batch.bit_length() - 1)
+    return first if batch < first + SAMPLE_BATCHES else None
+
+
+def _batch_of(name: str) -> int:
+    return int(name.partition("/")[0])
+
+
+def _is_data(tensor: Tensor) -> bool:
+    is_plain = tensor.layout == torch.strided and not (tensor.is_nested or is_sharded(tensor))
+    return is_plain and tensor.dim() > 0 and tensor.grad_fn is None and not tensor.is_complex()
+
+
+def _checksum(tensor: Tensor) -> Tensor:
+    """With whole numbers, so that all kinds of device agree. So do fp32 and bf16."""
+    values = tensor.detach().flatten()[:: tensor.numel() // MOST_VALUES | 1]
+    if values.is_floating_point():
+        values = values.to(torch.bfloat16).contiguous().view(torch.int16)
+    places = torch.arange(1, len(values) + 1, device=values.device) * ODD
+    return (values.long() * (places ^ (places >> 32))).sum()
+
+
+def tensors_in(batch: object) -> Iterator[Tensor]:
+    """Also those inside lists and dictionaries."""
+    if isinstance(batch, Tensor):
+        yield batch
+    elif isinstance(batch, Mapping):
+        yield from tensors_in(list(batch.values()))
+    elif isinstance(batch, list | tuple):
+        for part in batch:
+            yield from tensors_in(part)
