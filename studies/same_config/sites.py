@@ -81,7 +81,7 @@ class Loops(SameData):
         self.batches = torch.split(order, task.batch_size)
 
     def plan(self, learner: str) -> Plan:
-        data = Data(self.task.batch_size, order="shuffled", digest="same")
+        data = Data(self.task.batch_size, order="indexed", digest="same")
         steps = self.task.budget_steps
         return Plan.of(Job(data, steps=steps, ends_itself=True, least_rows=self.least_rows))
 

@@ -15,7 +15,7 @@ from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan, Remarks
 from atoll.core.scaling import Scaling
 
-SHUFFLED = Data(8, 100, 800, "shuffled", "reefs")
+SHUFFLED = Data(8, 100, 800, "indexed", "reefs")
 
 
 @given(st.integers(1, 64), st.integers(1, 12), st.integers(1, 8), st.integers(1, 1000))
@@ -50,7 +50,7 @@ def test_epochs_are_counted_in_the_sites_own_steps() -> None:
         ({"training": "reinforcement", "data": Data(8)}, {}, "reinforcement", "own"),
         ({"data": Data(8, order="stream")}, {}, "divided", "interleaved"),
         ({"ends_itself": True}, {}, "sliced", "sliced"),
-        ({"ends_itself": True}, {"has_length": True}, "own_length", "own"),
+        ({"ends_itself": True}, {"has_length": True}, "own_length", "leased"),
         ({"ends_itself": True}, {"is_guest": True}, "guest", "own"),
         ({"ends_itself": True, "least_rows": 8}, {}, "too_small", "own"),
         ({"ends_itself": True, "data": Data(8, order="stream")}, {}, "no_loader", "own"),

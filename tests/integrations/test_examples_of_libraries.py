@@ -16,7 +16,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 import atoll
-from atoll.jobs.loaders import shuffle_per_learner
 from atoll.learner import JoinError
 from atoll.learner.model_files import files_of
 from atoll.protocol.addresses import Address
@@ -25,6 +24,7 @@ from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 from cli.served import LIMIT_S, command, served
 from examples.test_examples import EXAMPLES, run_file, wait_until
+from learner.data.test_dealing import own_order
 from syncer.client import RUN, SECRET, serving, settings_of
 
 pytestmark = pytest.mark.heavy
@@ -255,8 +255,8 @@ def test_trainer_shuffles_with_the_learners_seed() -> None:
         torch.manual_seed(42)
         loader = torch.utils.data.DataLoader(range(50), shuffle=True)
         loader = accelerate.Accelerator(dataloader_config=config).prepare(loader)
-        shuffle_per_learner(loader, seed)
-        return [int(item) for item in loader]
+        with own_order(loader, seed):
+            return [int(item) for item in loader]
 
     assert order(1) == order(1) != order(2)
     AtollCallback("run.invite").on_log(None, None, None, {"eval_loss": 1.0})  # before it trains

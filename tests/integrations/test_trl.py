@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from atoll.jobs.loaders import shuffle_per_learner
 from atoll.runs.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until
 from integrations.test_examples_of_libraries import Example, tiny_gpt2
+from learner.data.test_dealing import own_order
 
 pytestmark = pytest.mark.heavy
 trl = pytest.importorskip("trl")
@@ -36,8 +36,8 @@ def test_learners_get_different_prompts_each_repeated(tmp_path: Path) -> None:
     def prompts(seed: int) -> list[str]:
         trainer = trl.GRPOTrainer(base, lambda **_: [0.0], asked, train_dataset=rows)
         loader = trainer.get_train_dataloader()
-        shuffle_per_learner(loader, seed)
-        return [row["prompt"] for row in next(iter(loader))]
+        with own_order(loader, seed):
+            return [row["prompt"] for row in next(iter(loader))]
 
     ann, bob = prompts(1), prompts(2)
     assert ann == prompts(1) and not set(ann) & set(bob)

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler
 
 from atoll.auto.any_loop import AnyLoop
 from atoll.guess.model import _owner_of, models_of
-from atoll.jobs.slices import _shuffle
-from atoll.protocol import site
 
 
 class Holder(nn.Module):
@@ -83,29 +78,3 @@ def test_step_before_joining_changes_nothing(monkeypatch: pytest.MonkeyPatch) ->
     AnyLoop().before_step(optimizer)
     optimizer.step()
     assert torch.equal(model.weight, before)
-
-
-def test_machines_of_a_site_shuffle_alike_and_differently_after_a_restart(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv(site.NAME, "ann")
-    monkeypatch.setenv("WORLD_SIZE", "2")
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
-
-    def order_on(machine: str, start: int) -> list[int]:
-        monkeypatch.setenv(site.EVENTS, f"/{machine}/events-{start}")
-        rows: Any = range(50)
-        sampler = DistributedSampler[int](rows, num_replicas=1, rank=0)
-        _shuffle(DataLoader(rows, sampler=sampler))  # with one row in a batch, it isn't sliced
-        return list(sampler)
-
-    assert order_on("first", 1) == order_on("second", 1), "also before they have met"
-    orders = []
-    for start in (1, 2):
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-        try:
-            orders.append(order_on("first", start))
-            assert order_on("second", start) == orders[-1]
-        finally:
-            dist.destroy_process_group()
-    assert orders[0] != orders[1]

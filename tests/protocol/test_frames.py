@@ -49,7 +49,7 @@ TOLD = News(
     process="host:12",
     incarnation=3,
     phase="training",
-    run=msg.RunProgress(merged=1000, budget=10_000, leases=(msg.Granted(7, 3),)),
+    run=msg.RunProgress(merged=1000, budget=10_000, leases=(msg.Granted(7, 30, 10),)),
     fragments=(msg.FragmentNews(5, 3, "d" * 64, 17, 3, 9, 2), msg.FragmentNews(0, 0, "e")),
     fates=(msg.Fate(17, 5, "stale", "its base is old"),),
 )
@@ -177,7 +177,7 @@ def test_nested_fields_have_limits_too() -> None:
         {"merged": -1},
         {"scaling": Scaling(rate_factor=1e6)},
         {"part": BatchSlice(0.0, 2.0)},
-        {"leases": (msg.Granted(7, -1),)},
+        {"leases": (msg.Granted(7, -1, 10),)},
     ],
     ids=str,
 )

@@ -13,22 +13,23 @@ from __future__ import annotations
 import atexit
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from atoll.auto.last_lines import LastLines
+from atoll.core.changes import TURN_OFF
 from atoll.core.scaling import RATE
 from atoll.guess.loop import guess_loop
 from atoll.guess.model import all_of, models_of, trained_by
 from atoll.jobs import own_files
 from atoll.jobs.forwards import after_each_step
 from atoll.jobs.site import Site
-from atoll.jobs.slices import Slicer, shuffle_apart
-from atoll.learner import JoinError, Learner, SiteOptions
+from atoll.learner import JoinError, Learner, LearnerOverError, SiteOptions
 from atoll.learner.join import terms_of
 from atoll.learner.learning_rate import current_learner
 from atoll.learner.scaled_steps import rate_of
@@ -36,9 +37,9 @@ from atoll.protocol import site
 
 MAX_SKIPPED = 20
 """How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
-FOUND = (
-    "found %s, trained by %s. What the script tests or saves inside its loop includes work that "
-    "isn't merged yet"
+CRASHED = (
+    "the command has crashed while it trained on slices of its batches. If it relies on their "
+    f"size, {TURN_OFF}"
 )
 OWN_LENGTH = (
     "the run has a length of its own (--steps). If it ends before this loop does, the script is "
@@ -52,7 +53,21 @@ log = logging.getLogger("atoll.learner")
 class _GuessedSite(Site):
     def __init__(self, guesses: str) -> None:
         super().__init__()
-        self._guesses = guesses
+        self._guesses, self._finds_loader = guesses, True
+
+    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
+        """In place of `watch` and `share`. The loop is already reading its loader."""
+        for model in models:
+            self.watch(model)
+        self._dealer.follow(models, loader)
+        self._inputs.prefetched_steps = 1 + self._dealer.num_prefetched
+        atexit.register(self._warn_if_crashed)
+
+    def _warn_if_crashed(self) -> None:
+        error = getattr(sys, "last_value", None)
+        is_scripts = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
+        if self._dealer.has_sliced and is_scripts:
+            log.warning(CRASHED)
 
     def _counted_tokens(self) -> int:
         """A loop may never call the model as a whole. Then every step counts the same."""
@@ -134,30 +149,21 @@ class AnyLoop:
         own_files.note_options()
         ours = _GuessedSite(guessed.words)
         assignment = ours.assign(guessed.job)
-        if assignment.reading != "sliced":
-            shuffle_apart()
         learner = self._learner = ours.join(model, optimizers)
         if learner.data_group.group == 0:
-            log.warning(FOUND, _names(models), _names(optimizers))
+            log.info("found %s, trained by %s", _names(models), _names(optimizers))
             if not assignment.ends_itself:
                 log.warning(OWN_LENGTH)
         last_lines = self._last_lines = LastLines(learner, model, guessed.script)
         ends_run = assignment.ends_itself or site.is_under_up()
         last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
-        for watched in models:
-            ours.watch(watched)
-        slicer = None
-        if guessed.loader is not None and assignment.reading == "sliced":
-            slicer = Slicer(learner, model, guessed.loader, guessed.job.least_rows)
-            atexit.register(slicer.warn_if_crashed)
+        ours.follow(models, guessed.loader)
 
         def report_step() -> None:
             learner.show(**{RATE: max(map(rate_of, optimizers))})
             if not ours.step(applied=not self._num_skipped):
                 last_lines.run_has_ended()
             self._num_skipped = 0
-            if slicer:
-                slicer.stepped()
 
         after_each_step(learner, report_step)
 

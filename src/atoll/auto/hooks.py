@@ -32,25 +32,20 @@ def watch_optimizers(torch: ModuleType) -> None:
     """Prepare for a training loop that Atoll doesn't know."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+    from atoll.jobs import draws
+
     def before_step(optimizer: Any, *_: object) -> None:
         if not _has_trainer:
             _any_loop().before_step(optimizer)
 
-    def iterator(own: Callable[[Any], Any], loader: Any) -> Any:
-        has_joined_itself = _has_learner() if _loop is None else not _loop.is_ours
-        from atoll.jobs.slices import shuffle_apart, watched
-
-        if _has_trainer or has_joined_itself:
-            shuffle_apart()
-            return own(loader)
-        with watched(loader):
-            return own(loader)
+    def may_be_any_loop() -> bool:
+        return not _has_trainer and (not _has_learner() if _loop is None else _loop.is_ours)
 
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
     _pass_on_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
-    wrap(torch.utils.data.DataLoader, "__iter__", iterator)
+    draws.watch(may_be_any_loop)
     if site.WAIT_FOR_OPTIMIZER not in os.environ:
         _watch_backward(torch.autograd)
     if torch.distributed.is_available():
@@ -114,11 +109,8 @@ def _any_loop() -> Any:
     global _loop
     if _loop is None:
         from atoll.auto.any_loop import AnyLoop
-        from atoll.jobs.slices import shuffle_apart
 
-        if _has_learner():
-            shuffle_apart()  # the script may go on with an iterator from before it joined
-        else:
+        if not _has_learner():
             site.refuse_second_training()
         _loop = AnyLoop()
     return _loop

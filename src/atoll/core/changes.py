@@ -6,7 +6,7 @@ A site prints its own lines at its first step. The syncer words the same for all
     batch  the accumulation is divided by 4, so a step has 8 of the config's 32 rows
     steps  about 120 at each site for the run's 120, if the 4 sites do equal shares
     rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
-    data   sites with the same data divide each epoch. The script's seed is replaced
+    data   the sites share out the loader's batches. The script's seed is replaced
     model  it received 8 rows in the first step
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
@@ -131,11 +131,11 @@ class SiteChanges:
         elif self.run.part != WHOLE:
             order = "all sites shuffle alike, and take different rows"
         elif reading == "leased" and self.run.lease_items:
-            order = "sites with the same data divide each epoch"
+            order = "the sites share out the loader's batches"
         elif reading == "interleaved" and self.num_sites > 1:
             order = f"each site begins with its own 1/{self.num_sites} of the stream's rows"
         else:
-            order = "each site reads its rows by itself"
+            order = "each site reads all of its rows, in an order of its own"
         return f"{order}. The script's seed is replaced"
 
 

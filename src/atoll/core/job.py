@@ -54,9 +54,9 @@ class Data:
     """The batches that one process reads in an epoch."""
     num_rows: int = 0
     """The size of the data set."""
-    order: Literal["unknown", "shuffled", "sampled", "stream"] = "unknown"
-    """`shuffled` if an epoch is simply all rows in a random order, so that the run can choose them.
-    `sampled` if they are chosen in any other way. A `stream` can only be read row after row."""
+    order: Literal["unknown", "indexed", "stream"] = "unknown"
+    """`indexed` if a sampler chooses the rows of each batch, so that the run can deal its batches.
+    A `stream` can only be read row after row."""
     digest: str = ""
     """Of the size and a few rows. Empty for a stream, and for rows that Atoll can't read."""
     is_stable: bool = True
@@ -64,12 +64,28 @@ class Data:
     source: str = ""
     """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
 
+    @property
+    def is_comparable(self) -> bool:
+        """Whether its digest tells it from other data sets."""
+        return self.is_stable and bool(self.digest)
+
+    @property
+    def key(self) -> str:
+        """Data sets of one size count as the same if they have the same key."""
+        return self.digest if self.is_comparable else f"named {self.source}"
+
     def differs_from(self, other: Data) -> bool:
         """Whether these are known to be different data sets."""
-        are_comparable = self.is_stable and other.is_stable and self.digest and other.digest
-        return self.num_rows != other.num_rows or bool(
-            are_comparable and self.digest != other.digest
-        )
+        are_comparable = self.is_comparable and other.is_comparable
+        return self.num_rows != other.num_rows or (are_comparable and self.digest != other.digest)
+
+    def rows_in_batch(self, replicas: int) -> float:
+        """How many of its rows one batch of all processes uses up. That is only a mean if the
+        sampler packs or repeats rows.
+        """
+        stated = max(1, self.batch_size) * max(1, replicas)
+        is_plain = abs(self.num_rows / stated - self.num_batches) < 1
+        return stated if is_plain or not self.num_batches else self.num_rows / self.num_batches
 
     def is_named_apart_from(self, other: Data) -> bool:
         """Whether the two commands name different data."""
@@ -154,8 +170,8 @@ class Assignment:
     batch: BatchRule = "alone"
     """`divided` or `sliced`, or else why the batch stays whole."""
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
-    """How `Site.share` keeps the sites from reading the same rows: by an order of its own, by rows
-    that the run hands out, by every M-th row of a stream, or by a slice of every batch."""
+    """How `Site.share` keeps the sites from reading the same rows: by an order of its own, by
+    batches that the run hands out, by every M-th row of a stream, or by a slice of every batch."""
     scales_rate: bool = True
     """Whether the run may scale the learning rate. It only does so for a fine-tune."""
     ends_itself: bool = False
@@ -168,9 +184,11 @@ def assign(job: Job, run: RunRules) -> Assignment:
     division = division_of(job.accumulation, run.num_sites) if batch == "divided" else 1
     accumulation = job.accumulation // division
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
+    # A loop that does all the work anyway may as well keep its own order.
+    takes_part = batch == "own_length" or not job.ends_itself
     if batch == "sliced":
         reading = "sliced"
-    elif job.data.order == "shuffled" and not job.ends_itself:
+    elif takes_part and job.data.order == "indexed" and job.data.num_rows and job.data.num_batches:
         reading = "leased"
     elif job.data.order == "stream" and not job.ends_itself:
         reading = "interleaved"

@@ -15,8 +15,8 @@ from atoll.core.job import LEAST_ROWS, Data, Job
 from atoll.core.settings import LARGEST_BUDGET, JobSettings
 from atoll.guess.script_loop import ScriptLoop, read_loop
 from atoll.guess.training import guess_training
-from atoll.jobs.loaders import data_of, length_of
-from atoll.jobs.slices import Draws, watched_draws
+from atoll.jobs.draws import Draws, read_draws
+from atoll.jobs.loaders import check_names, data_of, length_of
 
 LEAST_ROWS_WITH_BATCH_NORM = 8
 """ResNet-50 loses a point with batches of 8, and eleven with batches of 2 (arXiv 1803.08494)."""
@@ -36,8 +36,11 @@ class GuessedLoop:
 
 def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
     """Raises LookupError if the corrections name a loader that the loop doesn't read."""
+    check_names()
     script, draws = read_loop(), training_draws(corrections.rows)
-    data = Data() if draws is None else replace(data_of(draws.loader), batch_size=draws.batch_rows)
+    data = Data() if draws is None else data_of(draws.loader)
+    if draws is not None and data.order == "indexed":
+        data = replace(data, batch_size=draws.batch_rows)
     accumulation = corrections.accumulation or _accumulation()
     num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)
     job = Job(
@@ -60,7 +63,7 @@ def training_draws(num_rows: int = 0) -> Draws | None:
     """Those of the loader that the loop reads; None if it reads none, or several. `num_rows` names
     one by the size of its data.
     """
-    used = watched_draws()
+    used = read_draws()
     if num_rows:
         sizes = {length_of(draws.loader.dataset): draws for draws in used}
         if num_rows not in sizes:

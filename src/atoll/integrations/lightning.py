@@ -1,7 +1,6 @@
 """A callback that turns Lightning's `Trainer` into a learner.
 
-It joins before Lightning creates the data loaders, so that each learner gets its own data order.
-Strategies that only load their checkpoint after that join at the start of the training.
+It joins at the start of `fit`, or once a strategy has loaded its checkpoint.
 The run takes its length from `max_epochs` or `max_steps`, and then decides when training ends.
 Lightning validates and saves the merged model.
 """
@@ -9,7 +8,6 @@ Lightning validates and saves the merged model.
 from __future__ import annotations
 
 import math
-import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -30,10 +28,10 @@ else:
 LIBRARY = atoll.Library(Trainer.__module__.partition(".")[0], last_tried="2.6.6")
 NAMES = (
     *("accumulate_grad_batches", "estimated_stepping_batches", "num_training_batches"),
-    *("max_steps", "max_epochs", "should_stop", "reload_dataloaders_every_n_epochs"),
+    *("max_steps", "max_epochs", "should_stop"),
     *("train_dataloader", "lr_scheduler_configs", "optimizers"),
     "strategy.restore_checkpoint_after_setup",
-    *(f"fit_loop.{name}" for name in ("_combined_loader", "_data_fetcher", "setup_data")),
+    *(f"fit_loop.{name}" for name in ("_combined_loader.flattened", "_data_fetcher", "setup_data")),
     *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
     *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
 )
@@ -60,6 +58,7 @@ class AtollCallback(Callback):
         """The length in the config; 0 if it has none."""
         self._reached = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
+        self._shared: object = None
 
     @property
     def learner(self) -> atoll.Learner:
@@ -69,11 +68,10 @@ class AtollCallback(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """State the job, divide the accumulation, and join."""
         check_names(trainer)
+        self._shared = None
         move_checkpoints(trainer)  # a default folder has only just been chosen
         self._own_steps, self._own_epochs = _steps_of(trainer), max(0, trainer.max_epochs or 0)
         job = _job_of(trainer, self._own_steps)
-        # They have begun to read, in the same order as at every other site. Have them made again.
-        trainer.fit_loop._combined_loader = None  # noqa: SLF001
         self._changes.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
         trainer.accumulate_grad_batches = self._site.assign(job).accumulation
         if not trainer.strategy.restore_checkpoint_after_setup:
@@ -90,8 +88,6 @@ class AtollCallback(Callback):
             atoll.wrap(logger, "log_metrics", self._log)
         if self._own_steps or self.learner.run_steps:
             _follow_run(trainer.progress_bar_callback, lambda: self._site.run_step)
-        # Lightning uses this seed for the samplers that it creates in multi-process training.
-        os.environ["PL_GLOBAL_SEED"] = str(self.learner.data_seed % 2**32)
 
         _allow_more(trainer, *self._reached)
 
@@ -119,17 +115,27 @@ class AtollCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
-        is_late = trainer.strategy.restore_checkpoint_after_setup  # as with FSDP and DeepSpeed
-        if is_late:
+        if trainer.strategy.restore_checkpoint_after_setup:  # as with FSDP and DeepSpeed
             self._join(trainer, pl_module)
-        if isinstance(trainer.train_dataloader, DataLoader):
-            self._site.share(trainer.train_dataloader)
-        if is_late or self._site.assignment.reading != "own":
-            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
+        self._share(trainer)
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             length = self._own_steps if by_step else self._own_epochs
             atoll.lr_by_progress(config.scheduler, length)
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Lightning may have made a new loader."""
+        self._share(trainer)
+
+    def _share(self, trainer: Trainer) -> None:
+        loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
+        if loaders is not self._shared:
+            self._shared = loaders
+            # Of several, the job names none, so each gets an order of this site's own.
+            for loader in loaders.flattened:
+                if isinstance(loader, DataLoader):
+                    self._site.share(loader)
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -203,8 +209,6 @@ def _steps_of(trainer: Trainer) -> int:
 def _job_of(trainer: Trainer, config_steps: int) -> atoll.Job:
     trainer.fit_loop.setup_data()  # with only `max_steps`, it has had no need for its loaders yet
     data = atoll.data_of(trainer.train_dataloader)
-    if trainer.reload_dataloaders_every_n_epochs and data.order == "shuffled":
-        data = replace(data, order="sampled")  # the next epoch may have other data
     counts_epochs = config_steps not in (0, trainer.max_steps)
     if counts_epochs:  # `limit_train_batches` may shorten them
         data = replace(data, num_batches=int(trainer.num_training_batches))

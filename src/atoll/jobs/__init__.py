@@ -3,9 +3,11 @@
     site.py            a `Site` gets the job's assignment, joins, and reports the steps
     attach.py          the same for a loop, through hooks on its model and optimizer
     loaders.py         the facts about a DataLoader
-    shared_rows.py     how a loader reads its share: by leases,
-    shared_stream.py   by every M-th row of a stream,
-    slices.py          or by a slice of every batch
+    draws.py           the one hook into loaders,
+    passes.py          which draws the same order at all sites from any sampler,
+    dealing.py         and gives this site its share of the batches
+    shared_stream.py   the same for a stream
+    inputs.py          what the model has really received
     library.py         checks that a library still has the names that an adapter needs
 
 Nothing here guesses. `core/job.py` has the two types, and the function between them.

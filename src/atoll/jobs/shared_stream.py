@@ -49,7 +49,6 @@ def divide_stream(loader: DataLoader[Any], seat: int, num_seats: int) -> None:
     if num_seats == 1:
         return
     owner = inner_loader(loader)
-    owner._iterator = None  # noqa: SLF001  # persistent workers have the old stream
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # it deals rows to the processes
         owner = owner.dataset
     stream = owner.dataset

@@ -6,6 +6,7 @@ So there are two moments, `assign` and `join`.
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections.abc import Mapping, Sequence
@@ -15,21 +16,22 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Size, Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from atoll.core.changes import TURN_OFF
 from atoll.core.job import Assignment, Job, assign
 from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
+from atoll.jobs.dealing import Dealer
+from atoll.jobs.draws import is_stream
 from atoll.jobs.final_model import install_final_model, tell_loop_has_ended
 from atoll.jobs.forwards import Forwards, num_tokens
 from atoll.jobs.inputs import Inputs
 from atoll.jobs.library import Library
-from atoll.jobs.loaders import shuffle_per_learner
-from atoll.jobs.shared_rows import divide_rows
+from atoll.jobs.loaders import inner_loader
 from atoll.jobs.shared_stream import divide_stream
-from atoll.jobs.slices import Slicer, keep_sliced, shuffle_apart
 from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import short_traceback
@@ -42,6 +44,13 @@ TOO_LARGE_STEPS = 3
 """One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
 NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
 NO_CLIPPING = 1e18
+UNSLICED_STEPS = 8
+"""After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
+NOT_SLICED = (
+    "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
+    f"rows that its loader draws. {TURN_OFF}"
+)
+log = logging.getLogger("atoll.learner")
 
 
 class Site:
@@ -75,7 +84,8 @@ class Site:
         """None until the site has a job."""
         self._guesses = ""
         self._pause: ExitStack | None = None
-        self._slicer: Slicer | None = None
+        self._finds_loader = False
+        """Whether the dealer finds the training loader by itself."""
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         self._is_over = False
 
@@ -135,28 +145,24 @@ class Site:
         key = self.learner.terms.checksum_key if group.group == 0 else ""
         self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
         self._forwards = Forwards(self.learner, self._inputs)
-        self._pause, self._slicer, self._is_over = None, None, False
+        self._dealer = Dealer(self.learner, (plan or Plan()).job, (plan or Plan()).assignment)
+        self.learner.hooks.append(self._dealer)
+        self._pause, self._is_over = None, False
+        self._first_size, self._num_unsliced = (0, 0), 0
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         return self.learner
 
     def share(self, loader: DataLoader[Any]) -> None:
         """Make the training loader read this site's rows, as `assignment.reading` says.
 
-        Call this after `join`, and before the loop makes the loader's iterator. The loader keeps
-        its length, so the trainer's own epochs don't line up with the run's passes over the data.
+        Call this after `join`, and before the loop makes the loader's iterator. If the trainer
+        makes a new loader for an epoch, call it again.
         """
-        reading, accumulation = self.assignment.reading, self.assignment.accumulation
-        learner = self.learner
-        shuffle_apart()  # in case the script has looked at a batch before it joined
-        if reading == "interleaved":
-            divide_stream(loader, *learner.stream_seat)
-        elif reading == "sliced":
-            learner.hooks.append(keep_sliced(loader))
-            self._slicer = Slicer(learner, self._local.model, loader, self.job.least_rows)
-        elif reading == "leased" and (sampler := divide_rows(loader, learner, accumulation)):
-            learner.hooks.append(sampler)
+        inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
+        if is_stream(loader):
+            divide_stream(loader, *self.learner.stream_seat)
         else:
-            shuffle_per_learner(loader, learner.data_seed)
+            self._dealer.share(loader)
 
     def watch(self, model: nn.Module) -> None:
         """Count the tokens that go into this module, and take the loss from its output if it has
@@ -183,15 +189,14 @@ class Site:
         If `atoll up` or `atoll run` has told the site to stop, this ends the process.
         """
         self._check_step()
-        self._inputs.end_step()
+        self._check_slices(self._inputs.end_step(str(self._dealer.turn)))
         self.learner.received = self._inputs.received
         tokens += self._counted_tokens()
         loss = self._forwards.loss if loss is None else loss
         self._is_over = not self.learner.step(tokens=tokens, loss=loss, applied=applied)
         if self._is_over:
             self._leave_if_told()
-        elif self._slicer is not None:
-            self._slicer.stepped()
+        self._dealer.stepped()
         return not self._is_over
 
     def _counted_tokens(self) -> int:
@@ -208,13 +213,28 @@ class Site:
             raise self._misfit("the trainer went on after `step` had returned False")
         if self._pause is not None:
             raise self._misfit("the trainer took a step during a `pause`")
-        if self._num_steps == 1 and self.learner.ignores_leases and not self.learner.why_over:
+        must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
+        if must_have_read and self.learner.ignores_leases:
             raise self._misfit(NOT_READ)
         assigned = self.assignment.accumulation
         is_too_large = self.assignment.division > 1 and num_batches > assigned
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0
         if self._num_too_large == TOO_LARGE_STEPS:
             raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
+
+    def _check_slices(self, shapes: list[Size]) -> None:
+        """Say so if the model's inputs haven't become smaller. Their first dimension may be the
+        time, and their size may vary with padding, so look at both.
+        """
+        size = sum(shape[0] for shape in shapes), sum(shape.numel() for shape in shapes)
+        if not self._first_size[0]:
+            self._first_size = size
+        is_due = self._finds_loader and self._num_steps > 2 + self._dealer.num_prefetched
+        is_whole = size[0] >= self._first_size[0] > 0 and size[1] >= self._first_size[1]
+        is_wrong = is_due and is_whole and self.learner.heard.part.size < 1
+        self._num_unsliced = self._num_unsliced + 1 if is_wrong else 0
+        if self._num_unsliced == UNSLICED_STEPS + self._dealer.num_prefetched:
+            log.warning(NOT_SLICED)
 
     def _misfit(self, how: str) -> JoinError:
         if self._library is not None:

@@ -1,6 +1,6 @@
 """Hands a training loop its part of the data that the sites share.
 
-A trainer's sampler, `learner.batches` and `learner.streams` all take their indices from one
+A trainer's loader, `learner.batches` and `learner.streams` all take their indices from one
 `SharedRows`, which reads this site's leases (`core/syncer/leases.py`). Rows count as read once they
 are drawn, so a crash may skip the few that a DataLoader had prefetched.
 
@@ -60,7 +60,7 @@ class SharedRows:
         self.is_used = False
         """Whether any row has been drawn."""
         self._is_repeating = False
-        self.reader = LeaseReader(channel.progress.lease_items)
+        self.reader = LeaseReader()
         self.num_ahead = 0
         """How many leases it wants in reserve; 0 if the run has none for this data."""
 
@@ -76,7 +76,8 @@ class SharedRows:
 
     def reserve(self, num_rows: int) -> None:
         """From now on, ask for leases with at least so many rows."""
-        self.num_ahead = min(MOST_AHEAD, 1 + ceil_div(num_rows, self.reader.size))
+        num_leases = ceil_div(num_rows, self._channel.progress.lease_items)
+        self.num_ahead = min(MOST_AHEAD, 1 + num_leases)
 
     def has_reserve(self) -> bool:
         """Whether those leases have arrived."""
@@ -91,11 +92,20 @@ class SharedRows:
         num_own = num_rows - len(places)
         places += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
         self._num_own += num_own
-        if self.num_ahead and not run.must_stop:  # a run that is ending grants no leases
-            self._note_repeating(num_own > 0)
+        self._note_repeating(num_own > 0)
         return [order.at(place) for order, place in places[group.group :: group.num_groups]]
 
+    def take_lease(self, batch_rows: int) -> range:
+        """The places of the next lease. If it is empty, the caller repeats a batch of this size."""
+        self.is_used = True
+        places = self.reader.draw_lease(self._channel.progress.leases)
+        self._num_own += 0 if places else batch_rows
+        self._note_repeating(not places)
+        return places
+
     def _note_repeating(self, is_repeating: bool) -> None:
+        if not self.num_ahead or self._channel.progress.must_stop:  # then none are granted
+            return
         if is_repeating and not self._is_repeating:
             self.num_ahead, trouble = min(MOST_AHEAD, 2 * self.num_ahead), self._channel.trouble
             log.log(

@@ -149,8 +149,8 @@ class RunTerms:
     seed: Count = 0
     dataset_items: Count = 0
     """The rows or streams that the run file names; 0 if the sites bring their own."""
-    is_unlike: bool = False
-    """Whether the run file says that the sites' own data differs."""
+    has_own_data: bool = False
+    """Whether the run file says that no two sites read the same data."""
     conventions: dict[str, str] | None = None
     """The run's `ModelFiles.conventions`. None if no learner has sent such files."""
     layout: str = ""

@@ -109,7 +109,7 @@ class TrainedItems:
 
     def lost_items(self, book: LeaseBook) -> list[int]:
         """The places that nobody has trained, and that nobody will get."""
-        held = [lease.block for leases in book.by_life.values() for lease in leases]
-        coming = {*held, *book.returned}
-        dealt = range(book.num_dealt * book.size)
-        return [at for at in dealt if at // book.size not in coming and at not in self.items]
+        held = [lease.blocks for leases in book.by_life.values() for lease in leases]
+        done = sorted({*range(book.num_dealt)}.difference(book.returned, *held))
+        places = (at for block in done for at in book.places_of(range(block, block + 1)))
+        return [at for at in places if at not in self.items]

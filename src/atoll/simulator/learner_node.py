@@ -77,7 +77,7 @@ class LearnerNode:
         self.over_code = ""
         self.own_bases: set[int] = set()
         """The fragments that it has read from its own weights, and not downloaded in full since."""
-        self.leases = LeaseReader(self.world.run.lease_items)
+        self.leases = LeaseReader()
         self.repeats = 0
         """How many items it has trained on again, for lack of leased ones."""
 

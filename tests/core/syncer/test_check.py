@@ -80,7 +80,7 @@ def test_guest_stops_nobody() -> None:
 
 
 def test_user_can_allow_it_and_slices_may_overlap_on_purpose() -> None:
-    loop = Job(Data(4, 200, 800, "shuffled", "reefs"), steps=200, ends_itself=True)
+    loop = Job(Data(4, 200, 800, "indexed", "reefs"), steps=200, ends_itself=True)
     for run in (joined("ab", allow_duplicate_work=True), joined("abc", loop, M=3)):
         for name in "ab":
             report(run, name, "reef")

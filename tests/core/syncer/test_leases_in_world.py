@@ -148,7 +148,7 @@ class Trainers(Payload):
 
     def plan(self, learner: str) -> Plan:
         digest = "other" if learner == "c" else "same"
-        return Plan.of(Job(Data(5, num_rows=ITEMS, order="shuffled", digest=digest)))
+        return Plan.of(Job(Data(5, num_rows=ITEMS, order="indexed", digest=digest)))
 
 
 def test_first_trainers_data_is_shared_without_a_setting_and_after_a_restart() -> None:

@@ -24,7 +24,7 @@ NUM_STEPS = 100
 
 
 def loop(rows: int = 32, digest: str = "same", **facts: Any) -> Plan:
-    data = Data(rows, order="shuffled", digest=digest)
+    data = Data(rows, order="indexed", digest=digest)
     return Plan.of(Job(data, **{"steps": NUM_STEPS, "ends_itself": True} | facts))
 
 

@@ -73,7 +73,8 @@ class Lender(ScriptedSyncer):
     def hear(self, standing: Standing) -> None:
         if standing.ahead and self.lends:
             numbers = range(max(1, standing.lease), standing.lease + standing.ahead + 1)
-            self.say(leases=tuple(Granted(number, number - 1) for number in numbers))
+            size = self.lease_items
+            self.say(leases=tuple(Granted(n, (n - 1) * size, size) for n in numbers))
 
 
 def tiny(seed: int = 0) -> nn.Module:
@@ -339,7 +340,7 @@ def test_forked_workers_have_no_sockets_of_the_learner(
 
 def test_remaining_learner_takes_over_the_leases_of_the_other(tmp_path: Path) -> None:
     def blocks(learner: Learner) -> set[int]:
-        return {lease.block for lease in learner._channel.progress.leases}
+        return {lease.first_row for lease in learner._channel.progress.leases}
 
     world = World(tmp_path, tls=False)
     run = {"run": "reef", "budget_tokens": 10**9, "max_away_s": 2.0}

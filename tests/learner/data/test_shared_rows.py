@@ -63,22 +63,6 @@ def test_trainer_that_reads_another_loader_is_stopped(tmp_path: Path) -> None:
             site.step()
 
 
-@pytest.mark.parametrize(
-    ("options", "order"),
-    [
-        ({"shuffle": True}, "shuffled"),
-        ({"sampler": data.DistributedSampler(ROWS, 2, 0)}, "shuffled"),
-        ({}, "sampled"),
-        ({"sampler": data.DistributedSampler(ROWS, 2, 0, shuffle=False)}, "sampled"),
-        ({"sampler": data.RandomSampler(ROWS, replacement=True)}, "sampled"),
-        ({"sampler": data.RandomSampler(ROWS, num_samples=100)}, "sampled"),
-        ({"sampler": data.WeightedRandomSampler([1.0] * 400, 400)}, "sampled"),
-    ],
-)
-def test_only_a_plain_shuffle_is_replaced(options: dict[str, Any], order: str) -> None:
-    assert atoll.data_of(DataLoader(ROWS, 4, **options)).order == order
-
-
 class OpenedInWorker(data.Dataset[int]):
     def __len__(self) -> int:
         return len(ROWS)

@@ -1,6 +1,6 @@
 """A training loop's place in its leases (`syncer/leases.py`).
 
-Nothing here waits: if there are too few leases, `draw` returns less than was asked for.
+Nothing here waits: if there are too few leases, it returns less than was asked for.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ from atoll.core.messages import Granted
 
 @dataclass(slots=True)
 class LeaseReader:
-    """Reads leases of `size` rows in the order of their numbers, which are unique in a run."""
+    """Reads leases in the order of their numbers, which are unique in a run."""
 
-    size: int
     lease: int = 0
     """The lease that it has begun last. `num_drawn` of its rows are drawn."""
     num_drawn: int = 0
@@ -27,8 +26,15 @@ class LeaseReader:
             if granted.lease > self.lease and len(places) < num_rows:
                 self.lease, self.num_drawn = granted.lease, 0
             if granted.lease == self.lease:
-                first = granted.block * self.size + self.num_drawn
-                count = min(self.size - self.num_drawn, num_rows - len(places))
-                places += range(first, first + count)
-                self.num_drawn += count
+                more = granted.places[self.num_drawn :][: num_rows - len(places)]
+                places += more
+                self.num_drawn += len(more)
         return places
+
+    def draw_lease(self, leases: Sequence[Granted]) -> range:
+        """The places of the whole next lease."""
+        for granted in leases:
+            if granted.lease > self.lease:
+                self.lease, self.num_drawn = granted.lease, granted.num_rows
+                return granted.places
+        return range(0)

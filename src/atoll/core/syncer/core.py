@@ -61,7 +61,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import loops, pacing, progress, scaling, shares
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
-from atoll.core.syncer.leases import MOST_AHEAD
+from atoll.core.syncer.leases import MOST_AHEAD, fields_of
 from atoll.core.syncer.members import Members
 from atoll.core.syncer.news import news_for
 from atoll.core.syncer.phases import Phases
@@ -325,10 +325,13 @@ class SyncerCore:
             return
         reserve = [lease for lease in state.leases.held_by(life) if not lease.is_begun]
         for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
-            lease = state.leases.grant(life)
+            span = state.leases.span_for(member.plan)
+            readers = [other for other in state.trusted() if state.has_leases_for(other, self.run)]
+            is_finest = all(span <= state.leases.span_for(other.plan) for other in readers)
+            lease = state.leases.grant(life, span, takes_rests=is_finest)
             fields = {
                 "lease": str(lease.number),
-                "block": str(lease.block),
+                **fields_of(lease),
                 "learner": member.name,
                 "incarnation": str(life),
             }

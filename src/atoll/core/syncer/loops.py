@@ -175,8 +175,9 @@ def _can_slice(plans: Sequence[Plan], run: RunSettings) -> bool:
         return False
     if run.likeness != "auto":
         return run.likeness == "alike"
-    digests = [plan.job.data.digest for plan in plans]
-    return all(digest and digest == digests[0] for digest in digests)
+    data = [plan.job.data for plan in plans]
+    is_trusted = run.data_rule != "own" or all(each.is_comparable for each in data)
+    return is_trusted and len({(each.num_rows, each.key) for each in data}) == 1
 
 
 def _cost_s(state: SyncerState, member: Member) -> float:

@@ -18,6 +18,7 @@ A learner that left on purpose keeps its data until its remaining work is merged
 from __future__ import annotations
 
 import heapq
+import math
 from dataclasses import replace
 
 from atoll.core import effects as fx
@@ -31,7 +32,7 @@ from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.syncer import check, loops, progress, scaling, shares
 from atoll.core.syncer.causes import DISPUTED, sentence
-from atoll.core.syncer.leases import lease_size
+from atoll.core.syncer.leases import fields_of, lease_size
 from atoll.core.syncer.length import NO_LENGTH, NO_LENGTH_YET, Situation
 from atoll.core.syncer.news import refusal_for
 from atoll.core.syncer.phases import Phases
@@ -226,11 +227,12 @@ class Members:
         fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
         if plan is None or plan.assignment.reading != "leased":
             return fields
-        job, step_size = plan.job, max(1, plan.assignment.step_size)
-        if job.data.num_rows and (job.data.digest or run.data == "same"):
+        job, assignment = plan.job, plan.assignment
+        step_size = math.ceil(job.data.rows_in_batch(job.replicas) * assignment.accumulation)
+        if job.data.is_comparable or run.data_rule != "own":
             fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, self.settings.M))
-            book, digests = state.leases, [other.data.digest for other in now.others.values()]
-            is_unused = book.data and book.data not in digests and not state.length.adds_up
+            book, keys = state.leases, [other.data.key for other in now.others.values()]
+            is_unused = book.data and book.data not in keys and not state.length.adds_up
             if is_unused and not book.is_for(plan, run) and run.data_rule != "own":
                 fields["replaces_data"] = "yes"  # the user has changed or mended it
             if run.share_skipped:  # the earlier run has read the first rows
@@ -368,7 +370,7 @@ class Members:
             steps.append(max([member.through_steps.get(fragment.number, 0), *cuts]))
         for lease in book.merged_by(life, min(steps)):
             reason = Reason("read", f"lease {lease.number} is merged into every fragment")
-            self.out.record("read", {"block": str(lease.block)}, reason, wait=False)
+            self.out.record("read", fields_of(lease), reason, wait=False)
 
     def _warn_about_config(self, member: Member, plan: Plan, before: Plan | None) -> None:
         """Warn if a new member's config differs from the other sites', or from its earlier one."""

@@ -102,7 +102,8 @@ def refusal_for(
 def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.RunProgress:
     """What this learner is told about the run."""
     skipped, length = state.length.skipped(run), state.length.total(run)
-    site = state.sites.get(member.name)
+    site, book = state.sites.get(member.name), state.leases
+    lease_items = book.size and book.size * book.span_for(member.plan)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
@@ -115,8 +116,8 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
         scaling=scaling.of_member(state, run, member),
         part=state.length.loops.slice_of(member.name),
         seat=site.seat if site else member.incarnation,
-        lease_items=state.leases.size if state.has_leases_for(member, run) else 0,
-        leases=state.leases.to_read(member.incarnation),
+        lease_items=min(book.items, lease_items) if state.has_leases_for(member, run) else 0,
+        leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),
         adds_up=state.length.adds_up and not run.budget,
     )

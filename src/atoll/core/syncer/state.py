@@ -45,7 +45,7 @@ from atoll.core.syncer.contributions import (
     capped_sum,
     credible_tokens,
 )
-from atoll.core.syncer.leases import LeaseBook
+from atoll.core.syncer.leases import LeaseBook, blocks_in
 from atoll.core.syncer.length import FIRST, FOLLOWS, FOUNDS, Length, WholeLoops
 from atoll.core.syncer.likeness import RecentLosses, Signs
 from atoll.core.syncer.quorum import Round
@@ -489,12 +489,9 @@ class SyncerState:
                 absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True)
                 remember(self.missing, fields["learner"], absence)
             case "lease":
-                number, life, block = (
-                    int(fields[key]) for key in ("lease", "incarnation", "block")
-                )
-                self.leases.saved(number, life, block)
+                self.leases.saved(int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields))
             case "read":
-                self.leases.remove(int(fields["block"]))
+                self.leases.remove(blocks_in(fields))
             case "phase":
                 self._set_phase(fields)
             case "unlike":
@@ -576,8 +573,9 @@ class SyncerState:
         if plan is not None and "lease_items" in fields and is_free:
             data, size = plan.job.data, int(fields["lease_items"])
             number = self.leases.next_number
-            self.leases = LeaseBook(data.num_rows, size, data.digest or "same", next_number=number)
-            self.leases.num_dealt = int(fields.get("skipped_rows", 0)) // size
+            self.leases = LeaseBook(data.num_rows, size, data.key, next_number=number)
+            turn, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
+            self.leases.num_dealt = turn * self.leases.blocks_per_pass + row // size
 
     def _end_life(self, fields: dict[str, str]) -> None:
         member = self.roster.current(fields["learner"], int(fields["incarnation"]))

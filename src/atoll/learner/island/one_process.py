@@ -10,6 +10,7 @@ from collections.abc import Callable
 from atoll.core import events as ev
 from atoll.learner.driver import Crossed, LearnerDriver, StepReport
 from atoll.learner.island.jobs import Jobs
+from atoll.learner.island.ranks import Alone
 
 UNREACHABLE_S = 5.0
 """How long a leaving learner waits for a syncer that can't be reached."""
@@ -28,6 +29,7 @@ class OneProcess:
     `Together` offers the same methods for several processes, so `Learner` works with either.
     """
 
+    ranks = Alone()
     can_leave_alone = True
     """A single process can send its remaining work after Ctrl-C, since it depends on no others."""
     steps_ahead = 1

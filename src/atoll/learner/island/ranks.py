@@ -47,7 +47,7 @@ EVERY_PROCESS = (
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 """Without it, restarted processes may get their predecessors' addresses (PyTorch issue 135712)."""
 TEXT_BYTES = 400
-PROGRESS_BYTES = 2400
+PROGRESS_BYTES = 4000
 """Enough for the most leases that a site can hold, with the largest numbers."""
 log = logging.getLogger("atoll.learner")
 T = TypeVar("T")

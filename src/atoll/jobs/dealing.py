@@ -1,0 +1,224 @@
+"""Deals a site its share of the batches that the script's own loader would yield.
+
+All sites draw the same passes from the loader's sampler (`passes.py`). `Assignment.reading` says
+what a site takes of them:
+
+    leased   the batches that begin in its leases (`core/syncer/leases.py`)
+    sliced   its slice of every batch (`core/syncer/loops.py`)
+    own      every batch, of a pass with its own seed. So does a site without a lease or a slice
+
+A lease is a stretch of rows, so sites may have different batch sizes. With rows 32 to 47:
+
+    batches of 8     numbers 4 and 5
+    batches of 16    number 2
+
+An epoch has as many batches as before.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, count, islice
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from atoll.core.job import WHOLE, Assignment, Job
+from atoll.jobs import draws as hook
+from atoll.jobs.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
+from atoll.jobs.loaders import inner_loader, length_of
+from atoll.jobs.passes import Passes
+from atoll.learner import Learner
+from atoll.learner.data import SharedRows, reserve_for
+
+
+class Dealer:
+    """Call `share` with the training loader, or `follow` for a loop that doesn't say which that is.
+    Then call `stepped` after each step. The learner removes it when it closes.
+    """
+
+    def __init__(self, learner: Learner, job: Job, assignment: Assignment) -> None:
+        self._learner, self._job, self._assignment = learner, job, assignment
+        self._hands = WeakKeyDictionary[DataLoader[Any], _Hand]()
+        self._main: DataLoader[Any] | None = None
+        """The loader that the job is about. Any other gets an order of this site's own."""
+        self._models: Sequence[nn.Module] = ()
+        self._modes: list[bool] = []
+        """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
+        self._stepped_s = self._num_steps = 0.0
+        self._rank_seed: int | None = None
+        self._turns = count()
+        self._num_adopted = Counter[int]()
+        """By length. Two loaders of one length need different orders."""
+        self.num_prefetched = 0
+        """How many batches the loop may have drawn before it was followed."""
+        self.has_sliced = False
+        self.turn = 0
+        """The pass of the latest lease."""
+        hook.install()
+        hook.dealers[:] = [self]
+
+    def share(self, loader: DataLoader[Any]) -> None:
+        """Deal this loader's batches from now on, in place of any earlier one's."""
+        self._main = loader = inner_loader(loader)
+        if self._rank_seed is None:
+            self._rank_seed = self._seed_of_rank(own_sampler(loader))
+        self._adopt(loader)
+
+    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
+        """Deal whichever loaders the loop reads between two steps, beginning with `loader`."""
+        self._models, self._modes = models, [model.training for model in models]
+        read = [draws for draws in read_draws() if not is_stream(draws.loader)]
+        ahead = [num_prefetched(draws.loader) for draws in read_draws()]
+        self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
+        self._rank_seed = self._seed_of_rank(read[-1].own if read else ())
+        # Of several processes, the first may be the only one that reads.
+        if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
+            self.share(cast(DataLoader[Any], loader))
+
+    def stepped(self) -> None:
+        """A loop may read several loaders, or make a new one for each epoch or shard."""
+        since_s, self._stepped_s = self._stepped_s, time.monotonic()
+        self._num_steps += 1
+        read = [draws for draws in read_draws(since_s) if not is_stream(draws.loader)]
+        is_main_read = any(draws.loader is self._main and not draws.is_used_up for draws in read)
+        new = [draws for draws in read if not (draws.is_used_up or self.knows(draws.loader))]
+        for draws in new if self._models else ():
+            if self._main is not None and not is_main_read and len(new) == 1:
+                self._main = draws.loader
+            self._adopt(draws.loader)
+
+    def remove(self) -> None:
+        """The script may use its loader again."""
+        hook.dealers[:] = [dealer for dealer in hook.dealers if dealer is not self]
+
+    # ------------------------------------------------------------ for the hook
+
+    def knows(self, loader: DataLoader[Any]) -> bool:
+        """See `Deals`."""
+        return loader in self._hands
+
+    def trains_on(self, draws: Draws) -> bool:
+        """See `Deals`."""
+        if not torch.is_grad_enabled() or [model.training for model in self._models] != self._modes:
+            return False
+        loader, main = draws.loader, self._main
+        is_next = self._models and main is not None and loader.dataset is main.dataset
+        if is_next and not self.knows(loader):
+            self.share(loader)
+        return self.knows(loader)
+
+    def batches(self, draws: Draws, first: int) -> Iterator[Any]:
+        """See `Deals`."""
+        hand = self._hands[draws.loader]
+        if hand.rows is not None:
+            return self._leased(hand, first)
+        is_sliced = self._assignment.reading == "sliced" and draws.loader is self._main
+        return self._sliced(hand, first) if is_sliced else hand.own_pass(first)
+
+    # ------------------------------------------------------------ the readings
+
+    def _leased(self, hand: _Hand, first: int) -> Iterator[Any]:
+        length = length_of(hand.sampler)
+        for batch in islice(hand.leased, max(0, length - first) if length else None):
+            self.turn = hand.turn
+            yield batch
+
+    def _sliced(self, hand: _Hand, first: int) -> Iterator[Any]:
+        turn, learner = next(self._turns), self._learner
+        # Once a site has had a slice, it keeps the run's order, also if it is left alone.
+        own = hand.own_pass(first)
+        while not self.has_sliced and learner.heard.part == WHOLE:
+            if not (batches := list(islice(own, 1))):
+                return
+            yield from batches
+            first += 1
+        for batch in hand.common.between(turn, first, math.inf):
+            # An unedited loop's first batches stay whole, to see later whether slices are smaller.
+            if isinstance(batch, list) and self._num_steps >= 2 * bool(self._models):
+                self.has_sliced = True
+                yield learner.heard.part.of(batch, self._job.least_rows)
+            else:
+                yield batch
+
+    def _adopt(self, loader: DataLoader[Any]) -> None:
+        learner, job, length = self._learner, self._job, length_of(loader)
+        batch_rows = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
+        self._num_adopted[length] += 1
+        rows = None
+        is_leased = self._assignment.reading == "leased" and loader is self._main
+        if is_leased and length_of(loader.dataset) == job.data.num_rows:
+            reserve = reserve_for(loader, math.ceil(batch_rows), self._assignment.accumulation)
+            rows = learner.shared_rows(job.data.num_rows, reserve)
+        sampler, rank = own_sampler(loader), self._rank_seed or 0
+        seat = 0 if learner.terms.has_own_data else learner.heard.seat
+        self._hands[loader] = _Hand(
+            sampler,
+            common=Passes(sampler, f"{learner.run_seed}/{rank}"),
+            own=Passes(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
+            start=seat * length // learner.terms.protocol.M % max(1, length),
+            rows=rows if rows is not None and rows.num_ahead else None,
+            batch_rows=batch_rows,
+        )
+
+    def _seed_of_rank(self, sampler: Any) -> int:
+        """A site's processes need the same seed if the sampler gives each its own part. But some
+        scripts rely on different seeds instead. So keep apart those that only a seed sets apart.
+        """
+        learner = self._learner
+        if learner.data_group.num_groups == 1:
+            return 0
+        ours = list(Passes(sampler, str(learner.run_seed)).between(0, 0, 2))
+        firsts = [repr(ours), repr(list(islice(sampler, 2)))]
+        alike = [own for common, own in learner.exchange(firsts) if common == firsts[0]]
+        return alike.index(firsts[1])
+
+
+class _Hand:
+    """What a site draws from one loader. Its own passes begin at batch `start`, so that sites also
+    differ if the sampler doesn't shuffle.
+    """
+
+    def __init__(
+        self,
+        sampler: Any,
+        common: Passes,
+        own: Passes,
+        start: int,
+        rows: SharedRows | None,
+        batch_rows: float,
+    ) -> None:
+        self.sampler, self.common, self.rows = sampler, common, rows
+        self._own, self._start, self._batch_rows = own, start, batch_rows
+        self._own_turns = count()
+        self.turn = 0
+        self.leased = self._read_leases()
+        """Goes on from one epoch to the next."""
+
+    def own_pass(self, first: int = 0) -> Iterator[Any]:
+        """The next pass in this site's own order, without its `first` batches."""
+        turn, start = next(self._own_turns), self._start
+        whole = chain(self._own.between(turn, start, math.inf), self._own.between(turn, 0, start))
+        return islice(whole, first, None)
+
+    def _read_leases(self) -> Iterator[Any]:
+        assert self.rows is not None
+        own: Iterator[Any] = iter(())
+        while True:
+            places = self.rows.take_lease(math.ceil(self._batch_rows))
+            if places:
+                self.turn, first = divmod(places.start, self.rows.num_rows)
+                ends = (math.ceil(row / self._batch_rows) for row in (first, first + len(places)))
+                yield from self.common.between(self.turn, *ends)
+                continue
+            batches = list(islice(own, 1)) or list(islice(own := self.own_pass(), 1))
+            if not batches:
+                return
+            yield from batches

@@ -1,0 +1,265 @@
+"""The sites share out the batches of any loader. The leases are the syncer's own."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain, count, islice
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import atoll
+from atoll.core.job import BatchSlice, Job, RunRules, assign
+from atoll.core.messages import Granted, RunProgress
+from atoll.core.order import EpochOrder
+from atoll.core.plans import Plan
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.leases import LeaseBook
+from atoll.guess.loop import training_draws
+from atoll.jobs import draws
+from atoll.jobs.dealing import Dealer
+from atoll.learner.data import DataGroup, SharedRows
+from atoll.learner.run_terms import RunTerms
+from learner.data.loaders import KINDS, ROWS, loader_of, seeded
+
+Make = Callable[[int], DataLoader[Any]]
+
+
+@pytest.fixture(autouse=True)
+def _as_under_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(draws, "dealers", [])
+    monkeypatch.setattr(draws, "_watchers", [])
+    draws.watch(lambda: True)
+    new_process()
+
+
+def new_process() -> None:
+    draws.dealers.clear()
+    draws._draws.clear()
+
+
+@dataclass
+class Process:
+    """Has what a dealer needs of a learner."""
+
+    progress: RunProgress
+    data_seed: int
+    data_group: DataGroup = DataGroup()  # noqa: RUF009
+    exchange: Callable[[Any], list[Any]] = lambda own: [own]
+    run_seed, terms, trouble = 7, RunTerms(ProtocolSettings(M=2)), ""
+
+    @property
+    def heard(self) -> RunProgress:
+        return self.progress
+
+    def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
+        rows = SharedRows(self, EpochOrder(num_rows, 0), EpochOrder(num_rows, 1))  # type: ignore[arg-type]
+        if self.progress.lease_items:
+            rows.reserve(reserve)
+        return rows
+
+    def dealer(self, job: Job, rules: RunRules = RunRules(2)) -> Dealer:  # noqa: B008
+        return Dealer(self, job, assign(job, rules))  # type: ignore[arg-type]
+
+
+def job_of(loader: DataLoader[Any], **facts: Any) -> Job:
+    return Job(atoll.data_of(loader), epochs=2, **facts)
+
+
+@contextmanager
+def own_order(loader: DataLoader[Any], seed: int) -> Iterator[None]:
+    """As at a site without leases."""
+    dealer = Process(RunProgress(), seed).dealer(Job())
+    dealer.share(loader)
+    yield
+    dealer.remove()
+
+
+def epochs_of(loader: DataLoader[Any]) -> Iterator[list[int]]:
+    return chain.from_iterable(loader for _ in count())
+
+
+def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int) -> Counter[int]:
+    """What sites read of the leases on two passes. A site has a loader for each process."""
+    book, dice = LeaseBook(len(ROWS), size), random.Random(0)
+    jobs = [job_of(loaders[0], replicas=len(loaders)) for loaders in sites]
+    spans = [book.span_for(Plan.of(job)) for job in jobs]
+    while book.turn < 2 or book.returned:
+        (site,) = dice.choices(range(len(sites)), speeds)
+        lease = book.grant(site, spans[site], spans[site] == min(spans))
+        book.saved(lease.number, site, lease.blocks)
+    read = Counter[int]()
+    for site, loaders in enumerate(sites):
+        leases = [lease for lease in book.to_read(site) if lease.first_row < 2 * len(ROWS)]
+        leases.append(Granted(book.next_number, 2 * len(ROWS), size))  # where we stop
+        for loader in loaders:
+            torch.manual_seed(site)
+            process = Process(RunProgress(lease_items=size, leases=tuple(leases)), site)
+            dealer = process.dealer(jobs[site])
+            dealer.share(loader)
+            for batch in epochs_of(loader):
+                if dealer.turn == 2:
+                    break
+                read.update(batch)
+    return read
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+def test_sites_of_any_speed_and_seed_read_each_row_once_in_a_pass(make: Make) -> None:
+    sites = [[make(seed)] for seed in range(4)]
+    assert two_passes(*sites, speeds=(4, 2, 1, 1), size=16) == Counter(ROWS * 2)
+
+
+@pytest.mark.parametrize(
+    ("size", "batch_size", "num_processes"), [(4, 8, 1), (20, 16, 1), (8, 3, 1), (4, 2, 8)]
+)
+def test_sites_may_have_other_batches_and_other_processes(
+    size: int, batch_size: int, num_processes: int
+) -> None:
+    samplers = [DistributedSampler[int](ROWS, num_processes, rank) for rank in range(num_processes)]
+    large = [loader_of(batch_size=batch_size, sampler=sampler) for sampler in samplers]
+    read = two_passes([loader_of(batch_size=2, shuffle=True)], large, speeds=(2, 1), size=size)
+    assert not Counter(ROWS * 2) - read
+    assert read.total() < 2 * (len(ROWS) + num_processes), "the sampler pads its last batch"
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -> None:
+    orders = []
+    for seat in range(2):
+        loader = make(0)
+        Process(RunProgress(seat=seat), seat).dealer(job_of(loader)).share(loader)
+        orders.append([row for batch in islice(epochs_of(loader), len(loader)) for row in batch])
+    assert sum(one == other for one, other in zip(*orders, strict=False)) < 20
+    assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
+
+
+def test_script_keeps_its_random_numbers_and_gets_its_loader_back() -> None:
+    loader = loader_of(batch_size=4)
+    dealer = Process(RunProgress(seat=1), 1).dealer(job_of(loader))
+    dealer.share(loader)
+    epoch, before = iter(loader), (random.getstate(), torch.get_rng_state().tolist())
+    assert next(epoch) != ROWS[:4] and len(loader) == 101
+    assert before == (random.getstate(), torch.get_rng_state().tolist())
+    dealer.remove()
+    assert next(iter(loader)) == ROWS[:4]
+
+
+@pytest.mark.parametrize(
+    ("make", "are_apart"),
+    [
+        (lambda rank: loader_of(batch_size=4, sampler=DistributedSampler(ROWS, 2, rank)), True),
+        (lambda rank: loader_of(batch_size=4, shuffle=True, generator=seeded(rank)), True),
+        (lambda _: loader_of(batch_size=4, shuffle=True, generator=seeded(0)), False),
+    ],
+    ids=["parts", "a seed for each", "the same rows, as with tensor parallelism"],
+)
+def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart: bool) -> None:
+    said: dict[int, Any] = {}
+    for _ in range(2):  # the second time, each hears what the other has said
+        firsts = []
+        for rank in range(2):
+
+            def exchange(own: Any, rank: int = rank) -> list[Any]:
+                said[rank] = own
+                return list(said.values())
+
+            loader = make(rank)
+            process = Process(RunProgress(), 0, DataGroup(rank, 2), exchange)
+            process.dealer(job_of(loader, replicas=2)).share(loader)
+            firsts.append(next(iter(loader)))
+    assert (firsts[0] != firsts[1]) == are_apart
+
+
+# ---------------------------------------------------------------- unedited loops
+
+
+def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
+    """As after the step at which it joins, and the whole one that follows."""
+    found = training_draws()
+    loader = found and found.loader
+    job = job_of(loader, ends_itself=True) if loader else Job(ends_itself=True)
+    dealer = Process(RunProgress(part=part, seat=seat), seat).dealer(job)
+    dealer.follow([model], loader)
+    dealer.stepped()
+    dealer.stepped()
+    return dealer
+
+
+@pytest.mark.parametrize("kind", ["a shuffle", "a generator", "endless"])
+def test_slices_add_up_to_each_row_once_in_every_later_epoch(kind: str) -> None:
+    epochs = []
+    for seed, part in enumerate((BatchSlice(0, 0.5), BatchSlice(0.5, 1))):
+        torch.manual_seed(seed)
+        new_process()
+        loader = KINDS[kind](seed)
+        first_epoch = iter(loader)
+        next(first_epoch)
+        followed(nn.Linear(1, 1), part)
+        assert len(list(first_epoch)) == 100
+        epochs.append(list(loader))
+    assert [len(batch) for batch in epochs[0]] == [2] * 101
+    counts = Counter(row for epoch in epochs for batch in epoch for row in batch)
+    assert counts.keys() == {*ROWS} and counts.total() == len(ROWS) + 1, "the short batch overlaps"
+
+
+def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
+    model, training = nn.Linear(1, 1), loader_of(batch_size=8, shuffle=True)
+    held_out = loader_of(rows=range(1, 67), batch_size=8)
+    list(held_out)
+    epoch = iter(training)
+    next(epoch)
+    dealer = followed(model, BatchSlice(0, 0.5))
+    assert len(next(iter(loader_of(batch_size=8)))) == 4, "a new loader for each epoch"
+    assert len(next(iter(held_out))) == 8
+    with torch.no_grad():
+        assert len(next(iter(training))) == 8
+    shard = iter(loader_of(rows=range(500, 600), batch_size=8))
+    next(shard)
+    dealer.stepped()
+    assert len(next(shard)) == 4, "a new data set, from the step after its first"
+    model.eval()
+    assert len(next(iter(training))) == 8
+
+
+def test_loop_with_two_loaders_has_no_training_loader_but_orders_of_its_own() -> None:
+    next(iter(loader_of(batch_size=8)))  # a fixed batch for pictures, say
+    assert training_draws() is None
+    later = []
+    for seat in range(2):
+        new_process()
+        loaders = (loader_of(batch_size=8, shuffle=True, generator=seeded(0)) for _ in range(2))
+        both = zip(*loaders, strict=True)
+        next(both)
+        assert training_draws() is None
+        followed(nn.Linear(1, 1), BatchSlice(), seat)
+        later += next(both)
+    assert len({tuple(batch) for batch in later}) == 4
+
+
+def test_user_can_name_the_training_loader_by_its_size() -> None:
+    both = zip(loader_of(batch_size=8), loader_of(rows=range(30), batch_size=8), strict=False)
+    next(both)
+    named = training_draws(num_rows=30)
+    assert named is not None and len(named.loader.dataset) == 30
+    with pytest.raises(LookupError, match="have 403 and 30 rows"):
+        training_draws(num_rows=31)
+
+
+def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() -> None:
+    """ultralytics starts the workers of its validation loader before it trains."""
+    epoch = iter(loader_of(batch_size=8))
+    next(epoch)
+    idle: Any = SimpleNamespace(num_workers=2, prefetch_factor=2)
+    prefetching = iter(draws.Draws(idle, [[0]] * 9))
+    list(islice(prefetching, 4))
+    found = training_draws()
+    assert found is not None and found.loader is not idle
