@@ -5,7 +5,7 @@ Its limits:
 * It knows one `run` of a `create_supervised_trainer`, on a `DataLoader` that has a length, and
   without `deterministic`, `scaler` or `interrupt`. Atoll treats other engines as any other loop.
 * A scheduler follows the run if it is itself a handler, and not called by one. It never goes back.
-* Other handlers, and the trainer's state in a checkpoint, count this site's iterations and epochs.
+* Other handlers, and the trainer's state in a checkpoint, count this site's iterations.
 * Sites on one machine need `{site}` in the path of their checkpoints.
 * `run` returns with the merged model, so load a best checkpoint after it, and not in a handler.
 """
@@ -102,6 +102,8 @@ def join(trainer: Any, site: atoll.Site, create: Callable[..., Any], asked: dict
                 state.max_epochs = state.epoch
                 engine.terminate_epoch()
             losses.clear()
+        if site.is_last_batch:
+            engine.terminate_epoch()
         return output
 
     trainer._process_function = update

@@ -32,6 +32,8 @@ NAMES = (
     *("train_dataloader", "lr_scheduler_configs", "optimizers"),
     "strategy.restore_checkpoint_after_setup",
     *(f"fit_loop.{name}" for name in ("_combined_loader.flattened", "_data_fetcher", "setup_data")),
+    *("val_check_batch", "check_val_every_n_epoch", "fit_loop.epoch_progress.current.processed"),
+    "fit_loop.epoch_loop.batch_progress.is_last_batch",
     *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
     *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
 )
@@ -59,6 +61,11 @@ class AtollCallback(Callback):
         self._reached = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
         self._shared: object = None
+        self._by_epoch: list[Any] = []
+        """The schedulers that count epochs, and follow the run."""
+        self._val_check_batch: Any = None
+        """Lightning's own. `_num_checked` counts those of this epoch that have been due."""
+        self._num_checked = 0
 
     @property
     def learner(self) -> atoll.Learner:
@@ -118,19 +125,27 @@ class AtollCallback(Callback):
         if trainer.strategy.restore_checkpoint_after_setup:  # as with FSDP and DeepSpeed
             self._join(trainer, pl_module)
         self._share(trainer)
+        self._by_epoch = []
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
             length = self._own_steps if by_step else self._own_epochs
-            atoll.lr_by_progress(config.scheduler, length)
+            if not by_step and not length:  # the config has steps
+                length = self._own_steps * self._site.job.accumulation / _num_batches(trainer)
+            if atoll.lr_by_progress(config.scheduler, length) and not by_step:
+                self._by_epoch.append(config.scheduler)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Lightning may have made a new loader."""
+        """Lightning may have made a new loader, and a restarted site is some epochs behind."""
         self._share(trainer)
+        self._num_checked, epochs = 0, trainer.fit_loop.epoch_progress.current
+        behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
+        for name in ("ready", "started", "processed", "completed"):
+            setattr(epochs, name, getattr(epochs, name) + behind)
 
     def _share(self, trainer: Trainer) -> None:
         loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
         if loaders is not self._shared:
-            self._shared = loaders
+            self._shared, self._val_check_batch = loaders, trainer.val_check_batch
             # Of several, the job names none, so each gets an order of this site's own.
             for loader in loaders.flattened:
                 if isinstance(loader, DataLoader):
@@ -142,9 +157,10 @@ class AtollCallback(Callback):
     ) -> None:
         """End any pause for evaluation or saving, and count the batch's tokens."""
         self._site.begin_batch(batch)
+        trainer.fit_loop.epoch_loop.batch_progress.is_last_batch |= self._site.is_last_batch
 
     def on_train_batch_end(
-        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: object
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, _: Any, batch_idx: int
     ) -> None:
         """Report the module's logged metrics, and the step if any optimizer has taken one.
 
@@ -161,7 +177,23 @@ class AtollCallback(Callback):
             if not self._site.step(loss=loss):
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
+            for scheduler in self._by_epoch:  # an epoch of the site's own may end too late
+                scheduler.step()
+        self._plan_validation(trainer, batch_idx)
         _allow_more(trainer, trainer.current_epoch, trainer.global_step)
+
+    def _plan_validation(self, trainer: Trainer, batch_idx: int) -> None:
+        """Lightning validates after so many batches of an epoch, which a site may never reach."""
+        epoch, interval = self._site.epoch, self._val_check_batch
+        if epoch is None or trainer.check_val_every_n_epoch is None or not interval:
+            return
+        num_batches = _num_batches(trainer)
+        done = min(num_batches - 1, (epoch - trainer.current_epoch) * num_batches)
+        if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or batch_idx + 1 == num_batches:
+            done = num_batches
+        is_due = done // interval > self._num_checked
+        self._num_checked = max(self._num_checked, done // interval)
+        trainer.val_check_batch = batch_idx + 1 if is_due else batch_idx + 2
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Swap in the merged model for Lightning to evaluate. The run doesn't wait."""
@@ -190,6 +222,7 @@ class AtollCallback(Callback):
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
         self._changes.close()
+        trainer.val_check_batch = self._val_check_batch
         self._site.close()
 
 
@@ -198,6 +231,11 @@ def check_names(trainer: Trainer) -> None:
     LIBRARY.require(trainer, *NAMES)
     LIBRARY.require(Callback, *(name for name in vars(AtollCallback) if name[:3] == "on_"))
     LIBRARY.require(strategies, "DeepSpeedStrategy")
+
+
+def _num_batches(trainer: Trainer) -> Any:
+    """Those of an epoch on one machine; infinite for a stream."""
+    return max(1, trainer.num_training_batches)
 
 
 def _steps_of(trainer: Trainer) -> int:

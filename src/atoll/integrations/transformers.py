@@ -43,7 +43,7 @@ NAMES = (
     *(f"args.{name}" for name in ("max_steps", "num_train_epochs", "ignore_data_skip")),
     *(f"args.{name}" for name in ("learning_rate", "max_grad_norm", "deepspeed_plugin")),
     *(f"args.{name}" for name in ("eval_strategy", "save_strategy", "load_best_model_at_end")),
-    *(f"state.{name}" for name in ("global_step", "max_steps", "num_train_epochs")),
+    *(f"state.{name}" for name in ("global_step", "max_steps", "num_train_epochs", "epoch")),
     *(f"control.should_{name}" for name in ("training_stop", "evaluate", "save")),
 )
 """What we need of a Trainer. `check_names` has the rest."""
@@ -185,6 +185,7 @@ class AtollCallback(TrainerCallback):
             if self.learner.why_over:  # as the Trainer does after its own last step
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
+        state.epoch = self._site.epoch or state.epoch
         self.on_epoch_end(args, state, control)
 
     def on_epoch_end(

@@ -12,7 +12,7 @@ A lease is a stretch of rows, so sites may have different batch sizes. With rows
     batches of 8     numbers 4 and 5
     batches of 16    number 2
 
-An epoch has as many batches as before.
+An epoch has as many batches as before, unless the run ends it earlier (`epochs.py`).
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from torch.utils.data import DataLoader
 from atoll.core.job import WHOLE, Assignment, Job
 from atoll.jobs import draws as hook
 from atoll.jobs.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
+from atoll.jobs.epochs import Epochs
 from atoll.jobs.loaders import inner_loader, length_of
 from atoll.jobs.passes import Passes
 from atoll.learner import Learner
@@ -60,6 +61,7 @@ class Dealer:
         self.num_prefetched = 0
         """How many batches the loop may have drawn before it was followed."""
         self.has_sliced = False
+        self.epochs = Epochs(learner, job, assignment)
         self.turn = 0
         """The pass of the latest lease."""
         hook.install()
@@ -87,6 +89,7 @@ class Dealer:
         """A loop may read several loaders, or make a new one for each epoch or shard."""
         since_s, self._stepped_s = self._stepped_s, time.monotonic()
         self._num_steps += 1
+        self.epochs.stepped()
         read = [draws for draws in read_draws(since_s) if not is_stream(draws.loader)]
         is_main_read = any(draws.loader is self._main and not draws.is_used_up for draws in read)
         new = [draws for draws in read if not (draws.is_used_up or self.knows(draws.loader))]
@@ -126,10 +129,14 @@ class Dealer:
     # ------------------------------------------------------------ the readings
 
     def _leased(self, hand: _Hand, first: int) -> Iterator[Any]:
+        self.epochs.begin()
         length = length_of(hand.sampler)
-        for batch in islice(hand.leased, max(0, length - first) if length else None):
-            self.turn = hand.turn
+        batches = islice(hand.leased, max(0, length - first) if length else None)
+        for num_drawn, batch in enumerate(batches, first + 1):
+            self.turn, is_last = hand.turn, self.epochs.ends_after(num_drawn)
             yield batch
+            if is_last:
+                return
 
     def _sliced(self, hand: _Hand, first: int) -> Iterator[Any]:
         turn, learner = next(self._turns), self._learner

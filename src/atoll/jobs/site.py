@@ -156,7 +156,8 @@ class Site:
         """Make the training loader read this site's rows, as `assignment.reading` says.
 
         Call this after `join`, and before the loop makes the loader's iterator. If the trainer
-        makes a new loader for an epoch, call it again.
+        makes a new loader for an epoch, call it again. The loader keeps its length, but stops
+        early if the run's `epoch` is over.
         """
         inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
         if is_stream(loader):
@@ -180,6 +181,7 @@ class Site:
         self._num_batches += 1
         self._tokens += num_tokens(batch)
         self._inputs.see(batch)
+        self._dealer.epochs.begin_batch()
 
     def step(self, *, loss: Scalar | None = None, tokens: int = 0, applied: bool = True) -> bool:
         """Call this after each optimizer step, when no backward pass is pending. It may change the
@@ -263,6 +265,20 @@ class Site:
         pause, self._pause = self._pause, None
         if pause is not None:
             pause.close()
+
+    @property
+    def epoch(self) -> float | None:
+        """How many passes over the data the run has made, such as 1.5. A trainer that was restarted
+        should go on from there. None if the site has epochs of its own, as with its own data.
+        """
+        return self._dealer.epochs.now
+
+    @property
+    def is_last_batch(self) -> bool:
+        """After `begin_batch`: whether the loader stops early after this batch, because the run's
+        `epoch` is over. A trainer that counts on the loader's length has to end its epoch then.
+        """
+        return self._dealer.epochs.is_last_batch
 
     @property
     def run_step(self) -> tuple[int, int]:

@@ -17,6 +17,8 @@ from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 from atoll.learner.learner import Learner
 from atoll.patching import wrap
 
+COUNTERS = ("last_epoch", "last_batch_iteration")
+"""Where the schedulers of torch and of DeepSpeed count their steps."""
 log = logging.getLogger("atoll.learner")
 _current: list[weakref.ReferenceType[Learner]] = []
 """The most recent learner to join in this process. Schedules may be created before it exists."""
@@ -49,29 +51,31 @@ def _progress() -> float:
     return 0.0 if learner is None else learner.progress
 
 
-def lr_by_progress(scheduler: Any, num_steps: float) -> None:
+def lr_by_progress(scheduler: Any, num_steps: float) -> bool:
     """Make an existing scheduler, built for `num_steps` steps, follow the run's progress.
 
     A `LambdaLR`, which is what most libraries use, follows exactly. Other schedulers can only go
-    forward, so after a rollback they wait for the run. One that doesn't count steps, such as
-    `ReduceLROnPlateau`, is left unchanged, with a warning.
+    forward, so after a rollback they wait for the run. Returns whether it follows: one that doesn't
+    count steps, such as `ReduceLROnPlateau`, is left unchanged.
     """
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
-    counts = hasattr(scheduler, "last_epoch") and not isinstance(scheduler, ReduceLROnPlateau)
-    if not counts or not 0 < num_steps < math.inf:
+    if isinstance(scheduler, ReduceLROnPlateau):
+        return False
+    counter = next((name for name in COUNTERS if hasattr(scheduler, name)), None)
+    if counter is None or not 0 < num_steps < math.inf:
         log.warning(
             "%s counts this process's steps, so its schedule resets after a restart. To follow the "
             "run's progress, use LambdaLR(optimizer, atoll.lr_lambda(...))",
             type(scheduler).__name__,
         )
-        return
+        return False
 
     def at(fn: Callable[[int], float]) -> Callable[[int], float]:
         return lr_lambda(lambda share: fn(int(share * num_steps)))
 
     def step(own: Callable[[Any], None], self: Any, *_args: object, **_options: object) -> None:
         # Some schedulers raise an error beyond their last step.
-        for _ in range(self.last_epoch, int(min(num_steps - 1, _progress() * num_steps))):
+        for _ in range(getattr(self, counter), int(min(num_steps - 1, _progress() * num_steps))):
             own(self)
 
     if isinstance(scheduler, LambdaLR):
@@ -84,3 +88,4 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about a step before the optimizer's
         scheduler.step()
+    return True

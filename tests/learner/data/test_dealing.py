@@ -6,7 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, count, islice
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +27,7 @@ from atoll.guess.loop import training_draws
 from atoll.jobs import draws
 from atoll.jobs.dealing import Dealer
 from atoll.learner.data import DataGroup, SharedRows
+from atoll.learner.driver import Channel
 from atoll.learner.run_terms import RunTerms
 from learner.data.loaders import KINDS, ROWS, loader_of, seeded
 
@@ -50,19 +51,17 @@ def new_process() -> None:
 class Process:
     """Has what a dealer needs of a learner."""
 
-    progress: RunProgress
+    heard: RunProgress
     data_seed: int
     data_group: DataGroup = DataGroup()  # noqa: RUF009
     exchange: Callable[[Any], list[Any]] = lambda own: [own]
-    run_seed, terms, trouble = 7, RunTerms(ProtocolSettings(M=2)), ""
-
-    @property
-    def heard(self) -> RunProgress:
-        return self.progress
+    progress: float = 0.0
+    run_seed, terms = 7, RunTerms(ProtocolSettings(M=2), has_length=False)
 
     def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
-        rows = SharedRows(self, EpochOrder(num_rows, 0), EpochOrder(num_rows, 1))  # type: ignore[arg-type]
-        if self.progress.lease_items:
+        orders = EpochOrder(num_rows, 0), EpochOrder(num_rows, 1)
+        rows = SharedRows(Channel(progress=self.heard), *orders)
+        if self.heard.lease_items:
             rows.reserve(reserve)
         return rows
 
@@ -177,6 +176,37 @@ def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart:
             process.dealer(job_of(loader, replicas=2)).share(loader)
             firsts.append(next(iter(loader)))
     assert (firsts[0] != firsts[1]) == are_apart
+
+
+@pytest.mark.parametrize(
+    ("share", "heard", "lengths"),
+    [
+        (0.25, {}, [26, 26, 101]),
+        (1.0, {}, [101, 101, 101]),
+        (0.0, {}, [101, 101, 101]),
+        (0.25, {"adds_up": True}, [101, 101, 101]),
+    ],
+    ids=["one of four sites", "alone", "without a syncer", "its own data"],
+)
+def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
+    share: float, heard: dict[str, Any], lengths: list[int]
+) -> None:
+    loader, found = loader_of(batch_size=4), []
+    process = Process(RunProgress(lease_items=16, **heard), 0)
+    process.heard = process.heard._replace(leases=(Granted(1, 0, 16),))
+    dealer = process.dealer(replace(job_of(loader, accumulation=4), epochs=3))
+    dealer.share(loader)
+    for _ in range(3):
+        ends = []
+        for number, _ in enumerate(loader, 1):
+            dealer.epochs.begin_batch()
+            ends.append(dealer.epochs.is_last_batch)
+            if number % 2 == 0 or number == len(loader):
+                process.progress += share and 1 / (3 * 51 * share) - 1e-9
+                dealer.stepped()
+        found.append(len(ends))
+        assert ends == [False] * (len(ends) - 1) + [len(ends) < len(loader)]
+    assert found == pytest.approx(lengths, abs=2) and found[0] % 2 == (found[0] == len(loader))
 
 
 # ---------------------------------------------------------------- unedited loops
