@@ -53,7 +53,7 @@ def test_epochs_are_counted_in_the_sites_own_steps() -> None:
         ({"ends_itself": True}, {"has_length": True}, "own_length", "leased"),
         ({"ends_itself": True}, {"is_guest": True}, "guest", "own"),
         ({"ends_itself": True, "least_rows": 8}, {}, "too_small", "own"),
-        ({"ends_itself": True, "data": Data(8, order="stream")}, {}, "no_loader", "own"),
+        ({"ends_itself": True, "data": Data(8, order="stream")}, {}, "no_loader", "interleaved"),
     ],
 )
 def test_rules(facts: dict[str, Any], rules: dict[str, Any], batch: str, reading: str) -> None:

@@ -132,8 +132,8 @@ class SiteChanges:
             order = "all sites shuffle alike, and take different rows"
         elif reading == "leased" and self.run.lease_items:
             order = "the sites share out the loader's batches"
-        elif reading == "interleaved" and self.num_sites > 1:
-            order = f"each site begins with its own 1/{self.num_sites} of the stream's rows"
+        elif reading == "interleaved":
+            order = "the sites take turns with the stream's rows, from where the run is"
         else:
             order = "each site reads all of its rows, in an order of its own"
         return f"{order}. The script's seed is replaced"

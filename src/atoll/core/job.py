@@ -190,7 +190,7 @@ def assign(job: Job, run: RunRules) -> Assignment:
         reading = "sliced"
     elif takes_part and job.data.order == "indexed" and job.data.num_rows and job.data.num_batches:
         reading = "leased"
-    elif job.data.order == "stream" and not job.ends_itself:
+    elif job.data.order == "stream":
         reading = "interleaved"
     # Without a size, steps count alike. That would be wrong for one whose accumulation is divided.
     batch_size = job.data.batch_size or int(job.accumulation > 1)

@@ -18,3 +18,5 @@ class Received(NamedTuple):
     """A sample is a few batches in a row. This numbers the latest by its first batch."""
     checksum: str = ""
     """The keyed checksum of that sample; empty if there is none yet."""
+    stream_row: int = 0
+    """How far the site has read in its stream, if it has one (`syncer/seats.py`)."""

@@ -294,6 +294,11 @@ class RunSettings:
         return "alike" if self.data in ("same", "alike") else "auto"
 
     @property
+    def has_own_data(self) -> bool:
+        """Whether the user has said that no two sites read the same."""
+        return self.data == "own" or self.likeness == "unlike"
+
+    @property
     def data_rule(self) -> Literal["auto", "own", "same"]:
         """Whether the user has said that the sites have their own data, or the same."""
         if self.data == "same" or self.shared_items:

@@ -15,7 +15,7 @@ from atoll.core.job import LEAST_ROWS, Data, Job
 from atoll.core.settings import LARGEST_BUDGET, JobSettings
 from atoll.guess.script_loop import ScriptLoop, read_loop
 from atoll.guess.training import guess_training
-from atoll.jobs.draws import Draws, read_draws
+from atoll.jobs.draws import Draws, is_stream, read_draws
 from atoll.jobs.loaders import check_names, data_of, length_of
 
 LEAST_ROWS_WITH_BATCH_NORM = 8
@@ -38,9 +38,9 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     """Raises LookupError if the corrections name a loader that the loop doesn't read."""
     check_names()
     script, draws = read_loop(), training_draws(corrections.rows)
-    data = Data() if draws is None else data_of(draws.loader)
-    if draws is not None and data.order == "indexed":
-        data = replace(data, batch_size=draws.batch_rows)
+    data = Data()  # also for a stream, whose order can't be changed once it is being read
+    if draws is not None and not is_stream(draws.loader):
+        data = replace(data_of(draws.loader), batch_size=draws.batch_rows)
     accumulation = corrections.accumulation or _accumulation()
     num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)
     job = Job(

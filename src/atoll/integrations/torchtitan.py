@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
 from typing import Any
 
 import torch.distributed as dist
@@ -109,16 +108,14 @@ class TitanLearner:
 
     def _own_batches(self, own: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
         """All sites read the data in the same order, and each takes its own micro-batches."""
-        seat, num_seats = self._site.learner.stream_seat
 
-        def every_nth(batches: Iterator[Any]) -> Iterator[Any]:
-            # Whole turns, so that a checkpoint of the loader is at the beginning of one.
-            while len(turn := list(islice(batches, num_seats))) == num_seats:
+        def counted(batches: Iterator[Any]) -> Iterator[Any]:
+            for batch in batches:
                 self._unseen.discard("microbatch_generator")
-                self._site.begin_batch()
-                yield turn[seat]
+                self._site.begin_batch(batch)
+                yield batch
 
-        return own(every_nth(iter(loader)))
+        return own(counted(self._site.share_batches(loader)))
 
     def _step(self, step: Callable[[], Any]) -> Any:
         norm = step()

@@ -96,7 +96,7 @@ class AtollCallback(TrainerCallback):
         own_accumulation = args.gradient_accumulation_steps
         self._changes.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
         args.gradient_accumulation_steps = assignment.accumulation
-        if assignment.reading == "leased":
+        if assignment.reading != "own":
             args.ignore_data_skip = True  # the run knows which rows have been read
         self._wrap_methods(trainer)
         longer = copy(args)  # a stream's epoch is as long as the training

@@ -7,7 +7,7 @@
     passes.py          which draws the same order at all sites from any sampler,
     dealing.py         and gives this site its share of the batches
     epochs.py          ends a trainer's epoch with the run's
-    shared_stream.py   the same for a stream
+    streams.py         the same for a stream
     inputs.py          what the model has really received
     library.py         checks that a library still has the names that an adapter needs
 

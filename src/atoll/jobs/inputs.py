@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Iterator, Mapping
+from dataclasses import fields
 from itertools import groupby
 
 import torch
@@ -117,11 +118,13 @@ def _checksum(tensor: Tensor) -> Tensor:
 
 
 def tensors_in(batch: object) -> Iterator[Tensor]:
-    """Also those inside lists and dictionaries."""
+    """Also those inside lists, dictionaries and dataclasses."""
     if isinstance(batch, Tensor):
         yield batch
     elif isinstance(batch, Mapping):
         yield from tensors_in(list(batch.values()))
+    elif hasattr(type(batch), "__dataclass_fields__"):
+        yield from tensors_in([getattr(batch, field.name, None) for field in fields(batch)])  # type: ignore[arg-type]
     elif isinstance(batch, list | tuple):
         for part in batch:
             yield from tensors_in(part)

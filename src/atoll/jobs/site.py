@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -25,13 +25,13 @@ from atoll.core.job import Assignment, Job, assign
 from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
 from atoll.jobs.dealing import Dealer
-from atoll.jobs.draws import is_stream
+from atoll.jobs.draws import is_stream, num_prefetched
 from atoll.jobs.final_model import install_final_model, tell_loop_has_ended
 from atoll.jobs.forwards import Forwards, num_tokens
 from atoll.jobs.inputs import Inputs
 from atoll.jobs.library import Library
 from atoll.jobs.loaders import inner_loader
-from atoll.jobs.shared_stream import divide_stream
+from atoll.jobs.streams import Seat, divide_stream
 from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import short_traceback
@@ -44,6 +44,8 @@ TOO_LARGE_STEPS = 3
 """One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
 NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
 NO_CLIPPING = 1e18
+MARGIN_STEPS = 4
+"""The run's news is at most a few steps old."""
 UNSLICED_STEPS = 8
 """After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
 NOT_SLICED = (
@@ -145,8 +147,10 @@ class Site:
         key = self.learner.terms.checksum_key if group.group == 0 else ""
         self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
         self._forwards = Forwards(self.learner, self._inputs)
-        self._dealer = Dealer(self.learner, (plan or Plan()).job, (plan or Plan()).assignment)
+        self._plan = plan or Plan()
+        self._dealer = Dealer(self.learner, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)
+        self._seats: list[Seat] = []
         self._pause, self._is_over = None, False
         self._first_size, self._num_unsliced = (0, 0), 0
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
@@ -161,9 +165,33 @@ class Site:
         """
         inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
         if is_stream(loader):
-            divide_stream(loader, *self.learner.stream_seat)
+            batch_rows = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
+            seat = self._take_seat(batch_rows, num_prefetched(loader))
+            divide_stream(loader, seat, self.learner.incarnation)
         else:
             self._dealer.share(loader)
+
+    def share_batches(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """In place of `share`, for a stream of batches that is no `DataLoader`: those of this site.
+        If the trainer has loaded a checkpoint, the stream has to go on from there by itself.
+        """
+        seat = self._take_seat(batch_rows=1, num_ahead=0)
+        if self._plan.job.steps_done:
+            seat.skip = 0
+        return seat.rows_of(batches)
+
+    def _take_seat(self, batch_rows: int, num_ahead: int) -> Seat:
+        run, terms, assignment = self.learner.heard, self.learner.terms, self._plan.assignment
+        num_seats = 1 if terms.has_own_data else terms.protocol.M
+        # An earlier run, or one machine's checkpoint, may have read the first rows.
+        num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
+        num_ahead += MARGIN_STEPS * assignment.accumulation
+        margin = num_ahead * batch_rows * (num_seats + len(run.added_at))
+        seat = Seat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
+        if self._num_steps:  # a new loader for another epoch
+            seat.skip = 0
+        self._seats.append(seat)
+        return seat
 
     def watch(self, model: nn.Module) -> None:
         """Count the tokens that go into this module, and take the loss from its output if it has
@@ -191,15 +219,24 @@ class Site:
         If `atoll up` or `atoll run` has told the site to stop, this ends the process.
         """
         self._check_step()
-        self._check_slices(self._inputs.end_step(str(self._dealer.turn)))
-        self.learner.received = self._inputs.received
-        tokens += self._counted_tokens()
+        self._observe_step()
+        counted_tokens = self._counted_tokens()
         loss = self._forwards.loss if loss is None else loss
-        self._is_over = not self.learner.step(tokens=tokens, loss=loss, applied=applied)
+        self._is_over = not self.learner.step(
+            tokens=tokens or counted_tokens, loss=loss, applied=applied
+        )
         if self._is_over:
             self._leave_if_told()
         self._dealer.stepped()
+        for seat in self._seats:
+            seat.stepped(self.learner.heard)
         return not self._is_over
+
+    def _observe_step(self) -> None:
+        seat = self._seats[-1] if self._seats else None
+        # Sites in different passes over the data may well have the same batches.
+        self._check_slices(self._inputs.end_step(str(seat.start if seat else self._dealer.turn)))
+        self.learner.received = self._inputs.received._replace(stream_row=seat.row if seat else 0)
 
     def _counted_tokens(self) -> int:
         tokens, self._tokens = self._tokens, 0

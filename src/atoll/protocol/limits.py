@@ -51,7 +51,7 @@ _COUNTS = (
     "step epoch first_row merged merged_cut budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog period lease_items step_size steps_ahead origins done_step "
     "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped "
-    "tokens_before rows first_rows sample"
+    "tokens_before rows first_rows sample stream_row added_at"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),

@@ -225,7 +225,7 @@ class SyncerSettings:
             "has_length": run.budget > 0,
             "job": msgspec.to_builtins(self.job),
             "dataset_items": run.shared_items,
-            "has_own_data": run.data == "own" or run.likeness == "unlike",
+            "has_own_data": run.has_own_data,
         }
 
 

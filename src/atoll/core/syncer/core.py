@@ -29,7 +29,7 @@ this round from a's side.
     scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
     length.py    how long the run is
-    leases.py    who trains on what     with loops.py (slices, for loops that we don't know)
+    leases.py    who trains on what     with loops.py (slices of batches), seats.py (streams)
     check.py     what the models received
     news.py      what learners are told
 
@@ -240,6 +240,7 @@ class SyncerCore:
             self._rounds.call_due()
         if is_newer:
             self._grant_leases(member)
+            self._record_seat(member)
             self._rounds.check_cuts(member)
         # If the learner hasn't acknowledged the latest news within a beat, resend the news.
         # After a step it also needs the run's progress, for its learning rate.
@@ -337,6 +338,17 @@ class SyncerCore:
             }
             reason = Reason("lease", f"lease {lease.number} for {member.name}")
             self._out.record("lease", fields, reason, wait=True)
+
+    def _record_seat(self, member: Member) -> None:
+        """Write down how far a site has read in its stream: now and then, and when it stops."""
+        site, row = self.state.sites.get(member.name), member.said.received.stream_row
+        is_due = member.step >= member.seated_step + self.settings.H
+        if site is None or row in (0, self.state.seats.rows.get(site.seat)):
+            return
+        if is_due or member.has_stopped or member.said.leaving:
+            member.seated_step = member.step
+            reason = Reason("seat", f"{member.name} has read {row} rows of its stream")
+            self._out.record("seat", {"seat": str(site.seat), "row": str(row)}, reason, wait=False)
 
     # ------------------------------------------------------------ what the driver did
 

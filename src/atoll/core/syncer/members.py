@@ -225,6 +225,9 @@ class Members:
             before=state.sites[name].plan if name in state.sites else None,
         )
         fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
+        if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
+            rows = [member.said.received.stream_row for member in state.trusted()]
+            fields["furthest_row"] = str(max([0, *rows, *state.seats.rows.values()]))
         if plan is None or plan.assignment.reading != "leased":
             return fields
         job, assignment = plan.job, plan.assignment

@@ -103,6 +103,7 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
     """What this learner is told about the run."""
     skipped, length = state.length.skipped(run), state.length.total(run)
     site, book = state.sites.get(member.name), state.leases
+    seat = site.seat if site else member.incarnation
     lease_items = book.size and book.size * book.span_for(member.plan)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
@@ -115,7 +116,9 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
         must_stop=progress.must_stop(state, run),
         scaling=scaling.of_member(state, run, member),
         part=state.length.loops.slice_of(member.name),
-        seat=site.seat if site else member.incarnation,
+        seat=seat,
+        stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
+        added_at=tuple(state.seats.added_at),
         lease_items=min(book.items, lease_items) if state.has_leases_for(member, run) else 0,
         leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),

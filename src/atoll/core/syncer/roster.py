@@ -93,6 +93,8 @@ class Member:
     """From which step, and since when, its steps are timed for `loops.py`."""
     samples: dict[int, str] = field(default_factory=dict)
     """The checksums of its inputs, see `check.py`."""
+    seated_step: int = 0
+    """Its step when its row in a stream was last recorded, see `seats.py`."""
 
     @property
     def has_stopped(self) -> bool:

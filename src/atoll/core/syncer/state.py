@@ -5,8 +5,8 @@ The state consists of plain values that can be saved and restored. Records chang
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
 ended), `retired` and `gave_up` (a site won't be back), `lease` and `read` (leases), `phase`,
-`unlike` (see `shares.py`), `loop` (see `loops.py`). When a life ends, its leases are freed without
-records of their own. `Rounds` handles the records of merges.
+`unlike` (see `shares.py`), `loop` (see `loops.py`), `seat` (see `seats.py`). When a life ends, its
+leases are freed without records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
 its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
@@ -51,6 +51,7 @@ from atoll.core.syncer.likeness import RecentLosses, Signs
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
+from atoll.core.syncer.seats import Seats
 
 _V = TypeVar("_V")
 
@@ -305,6 +306,7 @@ class SyncerState:
     progress: float = 0.0
     """How much of the budget is trained. For this and the fields around it, see `progress.py`."""
     length: Length = field(default_factory=Length)
+    seats: Seats = field(default_factory=Seats)
     usual_step: UsualStep = field(default_factory=UsualStep)
     """See `contributions.why_implausible`."""
     quorum_wait_s: float = 0.0
@@ -496,6 +498,8 @@ class SyncerState:
                 self._set_phase(fields)
             case "unlike":
                 self.unlike_why, self.length.extra = fields["why"], int(fields["extra"])
+            case "seat":
+                self.seats.rows[int(fields["seat"])] = int(fields["row"])
             case "loop":
                 name, arrival = fields["learner"], fields["arrival"]
                 self.length.begin_loop(name, arrival, float(fields["at_s"]), self.spent)
@@ -539,6 +543,8 @@ class SyncerState:
             self.missing.pop(name, None)
         if name in self.sites:
             self._find_seat(name)
+            if "furthest_row" in fields:
+                self.seats.take(self.sites[name].seat, settings.M, int(fields["furthest_row"]))
             self._follow_plan(name, member.plan, fields)
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
