@@ -66,7 +66,7 @@ def test_rules(facts: dict[str, Any], rules: dict[str, Any], batch: str, reading
 
 
 def test_every_reason_for_a_whole_batch_has_words() -> None:
-    assert {*get_args(BatchRule)} - WHY_WHOLE.keys() == {"divided", "alone"}
+    assert {*get_args(BatchRule)} - WHY_WHOLE.keys() == {"divided", "marked", "shortened", "alone"}
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
     plan = Plan.of(Job(steps=100, learning_rate=0.1))
     run = RunProgress(budget=100, in_steps=True, step_share=0.01, scaling=Scaling(2))
     sites = {
-        name: SiteChanges(replace(plan, remarks=Remarks("", files, ceiling)), run, 2)
+        name: SiteChanges(replace(plan, remarks=Remarks("", files, "", ceiling)), run, 2)
         for name, files in (("a", ""), ("b", "it writes elsewhere"))
     }
     lines = lines_of(sites)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
@@ -12,13 +15,15 @@ import typer
 
 from atoll.cli.output import AsJson, WaitsForOptimizer, log_to_stderr, print_json
 from atoll.core.ids import LONGEST_NAME, is_name
+from atoll.core.marks import divided, marks_in
 from atoll.core.settings import LEAVE_S, SettingsError
-from atoll.links.endpoint import find_invite
+from atoll.links.endpoint import endpoint_of, find_invite
 from atoll.node.restarts import Restarts
 from atoll.node.site_job import SiteJob
 from atoll.node.state import StateFile
 from atoll.node.supervisor import CommandLine, Supervisor
 from atoll.protocol import site
+from atoll.protocol.invite import Invite
 from atoll.store.places import address_of, is_bucket
 
 WAIT_S = 300.0
@@ -62,6 +67,7 @@ def run(
 
     This works with every trainer built on Hugging Face's Trainer, with Lightning and torchtitan,
     and as a best effort with any other PyTorch loop. A command that crashes is started again.
+    The numbers in `{batch:N}` and `{length:N}` are divided among the sites.
 
     Exit codes: 0 the run is over; 2 a mistake that a restart won't cure; 75 it was told to stop;
     1 it keeps failing, but may work later.
@@ -73,16 +79,31 @@ def run(
             f"{command[0]!r} isn't a command that can be run here: check its name, and activate "
             "the environment that has it"
         )
+    has_marks = bool(marks_in(shlex.join(command)))
     log_to_stderr("info")
     if wait_for_optimizer:
         os.environ[site.WAIT_FOR_OPTIMIZER] = "1"
     # Launchers may change the working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = checkpoint.absolute()
+    found = find_invite(place, WAIT_S)
+    if has_marks:
+        command = _divided(command, found)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
-    job = SiteJob(line, find_invite(place, WAIT_S), place, name, checkpoint)
+    job = SiteJob(line, found, place, name, checkpoint)
     code, why = Supervisor(job, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": code, "why": why})
     raise typer.Exit(code)
+
+
+def _divided(command: list[str], invite: Invite) -> list[str]:
+    """Divide the marked numbers among the sites that the run began with."""
+    from atoll.learner.run_terms import FirstContact
+
+    with closing(FirstContact(endpoint_of(invite), time.monotonic() + WAIT_S)) as syncer:
+        text, marks = divided(shlex.join(command), syncer.terms().protocol.M)
+    os.environ[site.MARKS] = marks.to_text()
+    print(f"atoll: this site runs {shlex.join(shlex.split(text))}", file=sys.stderr)
+    return shlex.split(text)

@@ -29,6 +29,11 @@ HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
 NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
 TO_CORRECT = "Correct this with `atoll up --job KEY=VALUE`, or under [job] in a run file"
+FIXED_PARTS: Mapping[BatchRule, str] = {
+    "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
+    "shortened": "each site runs its own, shorter loop",
+}
+FIXED_PART = "The slowest site sets the time, and nobody makes up for one that is lost"
 WHY_WHOLE: Mapping[BatchRule, str] = {
     "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
     "turned_off": "the run file says divide_batch = false",
@@ -75,19 +80,26 @@ class SiteChanges:
             size = job.data.batch_size
             rows = len(self.run.part.of(range(size), job.least_rows))
             return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF})"
+        if assignment.batch in ("marked", "shortened"):
+            marked = f"a mark in the command has divided it by {assignment.division}"
+            return marked if assignment.division > 1 else "as in the command"
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
         if assignment.ends_itself:
             return f"whole, so no time is saved: {why_whole}"
+        advice = plan.remarks.advice and f". For a better model, {plan.remarks.advice}"
         if assignment.division == 1:
-            return f"as in the config: {why_whole}" if why_whole else ""
-        text = f"the accumulation is divided by {assignment.division}"
+            return f"as in the config: {why_whole}{advice}" if why_whole else ""
+        what = "accumulation" if job.accumulation >= assignment.division else "batch"
+        text = f"the {what} is divided by {assignment.division}"
         if job.data.num_rows:  # a stream's steps may be counted in tokens
             whole = assignment.step_size * assignment.division
             text += f", so a step has {assignment.step_size:,} of the config's {whole:,} rows"
-        return f"{text} ({TURN_OFF})"
+        return f"{text} ({TURN_OFF}){advice}"
 
     def _steps(self, plan: Plan) -> str:
         run = self.run
+        if plan.assignment.ends_itself and plan.assignment.batch in FIXED_PARTS:
+            return f"{FIXED_PARTS[plan.assignment.batch]}. {FIXED_PART}"
         if plan.assignment.ends_itself:
             text = "the script's whole loop at each site, less its first update, at which it joins"
             return text if plan.assignment.steps else f"{text}. {NOT_COUNTED}"

@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeVar
 
+from atoll.core.marks import Marks, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
 
 T = TypeVar("T")
@@ -30,6 +31,8 @@ LEAST_ROWS = 2
 BatchRule = Literal[
     "divided",
     "sliced",
+    "marked",
+    "shortened",
     "alone",
     "turned_off",
     "reinforcement",
@@ -41,7 +44,8 @@ BatchRule = Literal[
     "no_loader",
     "too_small",
 ]
-"""The first two make a batch smaller. The others are reasons for leaving it whole."""
+"""The first three make a batch smaller, and with `shortened`, a mark has divided a loop's length.
+The others are reasons for leaving the batch whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +157,8 @@ class RunRules:
     """Whether the user has given the run a length of its own, as with `--steps`."""
     is_guest: bool = False
     """Whether this site is a guest."""
+    marks: Marks = Marks()
+    """What this site's command has had divided. Its job has the divided numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +174,7 @@ class Assignment:
     steps: int = 0
     """The steps that it would take if no other site helped. The run usually ends sooner."""
     batch: BatchRule = "alone"
-    """`divided` or `sliced`, or else why the batch stays whole."""
+    """`divided`, `sliced` or `marked`, or else why the batch stays whole."""
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     """How `Site.share` keeps the sites from reading the same rows: by an order of its own, by
     batches that the run hands out, by every M-th row of a stream, or by a slice of every batch."""
@@ -181,24 +187,26 @@ class Assignment:
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
     batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
-    division = division_of(job.accumulation, run.num_sites) if batch == "divided" else 1
+    marked = run.marks.division
+    division = division_of(job.accumulation, run.num_sites // marked) if batch == "divided" else 1
     accumulation = job.accumulation // division
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     # A loop that does all the work anyway may as well keep its own order.
-    takes_part = batch == "own_length" or not job.ends_itself
+    takes_part = batch in ("own_length", "marked", "shortened") or not job.ends_itself
     if batch == "sliced":
         reading = "sliced"
     elif takes_part and job.data.order == "indexed" and job.data.num_rows and job.data.num_batches:
         reading = "leased"
     elif job.data.order == "stream":
         reading = "interleaved"
+    steps = job.steps_with(accumulation) * (marked if job.steps and not job.ends_itself else 1)
     # Without a size, steps count alike. That would be wrong for one whose accumulation is divided.
     batch_size = job.data.batch_size or int(job.accumulation > 1)
     return Assignment(
         accumulation=accumulation,
-        division=division,
+        division=division * marked,
         step_size=batch_size * max(1, job.replicas) * accumulation,
-        steps=job.steps_with(accumulation),
+        steps=min(LARGEST_BUDGET, steps),
         batch=batch,
         reading=reading,
         scales_rate=job.training == "supervised",
@@ -207,6 +215,9 @@ def assign(job: Job, run: RunRules) -> Assignment:
 
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
+    if run.marks.division > 1:  # the accumulation may make up for the other sites
+        rest = replace(run, num_sites=run.num_sites // run.marks.division, marks=Marks())
+        return "divided" if _rule_for_trainer(job, rest) == "divided" else "marked"
     if run.num_sites == 1:
         return "alone"
     if not run.divide_batch:
@@ -225,6 +236,8 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
         return "own_length"
     if run.is_guest:
         return "guest"
+    if run.marks.is_shortened or run.marks.division > 1:
+        return "shortened" if run.marks.is_shortened else "marked"
     if not run.divide_batch:
         return "turned_off"
     if job.training == "reinforcement":
@@ -232,11 +245,6 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
     if job.data.order in ("unknown", "stream"):
         return "no_loader"
     return "sliced" if job.data.batch_size >= 2 * job.least_rows else "too_small"
-
-
-def division_of(accumulation: int, num_sites: int) -> int:
-    """b: the largest divisor of a config's accumulation that doesn't exceed the number of sites."""
-    return max(b for b in range(1, num_sites + 1) if accumulation % b == 0)
 
 
 class BatchSlice(NamedTuple):

@@ -17,6 +17,8 @@ class Remarks:
     """What Atoll has guessed about an unedited loop, as settings of [job]."""
     files: str = ""
     """What is special about the files that the site writes."""
+    advice: str = ""
+    """Which marks its command should have (`marks.py`)."""
     rate_ceiling: float = 0.0
     """The highest learning rate to which the run's factor may lift this one; 0: no limit."""
 

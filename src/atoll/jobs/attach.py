@@ -85,7 +85,7 @@ def attach(
     is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
     for module in list(model.children()) if is_list else [model]:
         site.watch(module)
-    is_divided = job != Job() and site.assignment.division > 1
+    is_divided = job != Job() and site.assignment.accumulation < accumulation
 
     @short_traceback
     def report_step() -> None:

@@ -6,6 +6,7 @@ So there are two moments, `assign` and `join`.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import os
@@ -22,6 +23,7 @@ from torch.utils.data import DataLoader
 
 from atoll.core.changes import TURN_OFF
 from atoll.core.job import Assignment, Job, assign
+from atoll.core.marks import Marks, division_of, for_loop, for_trainer
 from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
 from atoll.jobs.dealing import Dealer
@@ -39,6 +41,7 @@ from atoll.learner.join import LocalModel, count_processes, join_with, terms_of,
 from atoll.learner.run_terms import RunTerms
 from atoll.protocol import site
 from atoll.protocol.invite import Invite, read_invite
+from atoll.protocol.limits import LONGEST_REMARK
 
 TOO_LARGE_STEPS = 3
 """One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
@@ -51,6 +54,14 @@ UNSLICED_STEPS = 8
 NOT_SLICED = (
     "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
     f"rows that its loader draws. {TURN_OFF}"
+)
+LENGTH_TWICE = (
+    "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
+    "Write the number without a mark"
+)
+WRONG_MARK = (
+    "{batch:N} has become %d, but that is neither the size of this training's batches nor their "
+    "number in a step. So the batch may not be divided: move the mark to one of those"
 )
 log = logging.getLogger("atoll.learner")
 
@@ -84,7 +95,7 @@ class Site:
         self._library = library
         self._terms: RunTerms | None = None
         """None until the site has a job."""
-        self._guesses = ""
+        self._guesses, self._marks = "", Marks()
         self._pause: ExitStack | None = None
         self._finds_loader = False
         """Whether the dealer finds the training loader by itself."""
@@ -116,7 +127,10 @@ class Site:
             replicas=job.replicas or count_processes() // num_peers,
             clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
         )
-        self.assignment = assign(self.job, terms.rules)
+        self._marks = Marks.from_text(os.environ.get(site.MARKS, ""))
+        if self._marks.is_shortened and not job.ends_itself:
+            site.refuse(LENGTH_TWICE)
+        self.assignment = assign(self.job, replace(terms.rules, marks=self._marks))
         return self.assignment
 
     @short_traceback
@@ -139,7 +153,9 @@ class Site:
         plan = None
         if self._terms is not None:
             self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
-            plan = Plan(self.job, self.assignment, Remarks(self._guesses, own_files.remarks()))
+            advice = _advice(self.job, self.assignment, self._terms.protocol.M)
+            remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
+            plan = Plan(self.job, self.assignment, remarks)
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
         options = _with_copy_in(str(folder), self._options)
         self.learner = join_with(plan, self._local, self._invite, self._name, options)
@@ -235,7 +251,10 @@ class Site:
     def _observe_step(self) -> None:
         seat = self._seats[-1] if self._seats else None
         # Sites in different passes over the data may well have the same batches.
-        self._check_slices(self._inputs.end_step(str(seat.start if seat else self._dealer.turn)))
+        shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
+        if shapes and not self._first_size[0]:
+            self._check_mark(shapes)
+        self._check_slices(shapes)
         self.learner.received = self._inputs.received._replace(stream_row=seat.row if seat else 0)
 
     def _counted_tokens(self) -> int:
@@ -256,10 +275,19 @@ class Site:
         if must_have_read and self.learner.ignores_leases:
             raise self._misfit(NOT_READ)
         assigned = self.assignment.accumulation
-        is_too_large = self.assignment.division > 1 and num_batches > assigned
+        is_too_large = num_batches > assigned and assigned < self.job.accumulation
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0
         if self._num_too_large == TOO_LARGE_STEPS:
             raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
+
+    def _check_mark(self, shapes: list[Size]) -> None:
+        """Say so if the marked number can't be found in what the model has received."""
+        job, rows = self._plan.job, [shape[0] for shape in shapes]
+        numbers = {*rows, len(rows), sum(rows), job.data.batch_size, job.accumulation}
+        numbers |= {job.data.batch_size * job.accumulation}
+        numbers |= {number * job.replicas for number in numbers}
+        if self._marks.division > 1 and self._marks.batch not in numbers:
+            log.warning(WRONG_MARK, self._marks.batch)
 
     def _check_slices(self, shapes: list[Size]) -> None:
         """Say so if the model's inputs haven't become smaller. Their first dimension may be the
@@ -372,6 +400,21 @@ def _check(job: Job) -> None:
         raise JoinError("a length in epochs needs a loader that has a length: give steps instead")
     if job.accumulation < 1 or not (0 <= job.steps < math.inf and 0 <= job.epochs < math.inf):
         raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
+
+
+def _advice(job: Job, assignment: Assignment, num_sites: int) -> str:
+    """The marks that would help, in the words of the user's own command."""
+    if site.COMMAND not in os.environ:
+        return ""
+    words = json.loads(os.environ[site.COMMAND])
+    if assignment.ends_itself:
+        return for_loop(words, max(2, num_sites))
+    # With two sites, whole batches do nearly as well.
+    may_gain = assignment.batch in ("divided", "no_divisor") and num_sites > 2
+    is_plain = job.data.num_rows and site.MARKS not in os.environ
+    if may_gain and is_plain and division_of(job.data.batch_size, num_sites) > assignment.division:
+        return for_trainer(words, job.data.batch_size)
+    return ""
 
 
 def _with_copy_in(folder: str, options: SiteOptions) -> SiteOptions:

@@ -18,6 +18,7 @@ from typing import TypeVar
 import msgspec
 import tomli_w
 
+from atoll.core.marks import Marks, divided
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
@@ -27,7 +28,7 @@ from atoll.protocol.addresses import Address, is_loopback, parse_address
 from atoll.protocol.invite import Invite, read_invite, text_of, write_invite
 from atoll.protocol.passes import Role
 from atoll.protocol.private import write_private
-from atoll.protocol.site import KEEPS_OFF_HUB, WAIT_FOR_OPTIMIZER
+from atoll.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.runs.run_file import read_run_file, to_plain
 from atoll.runs.run_folder import LOOPBACK, RunFolder
 from atoll.runs.sites import HERE, SitesFile, SiteTable
@@ -129,10 +130,13 @@ def bare_parts(
             env[KEEPS_OFF_HUB] = "1"
         if file.launch.wait_for_optimizer:
             env[WAIT_FOR_OPTIMIZER] = "1"
+        command, marks = divided("" if table is syncer else table.command, run.protocol.M)
+        if marks != Marks():
+            env[MARKS] = marks.to_text()
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,
-            command=shlex.join([*atoll, "syncer"]) if table is syncer else table.command,
+            command=shlex.join([*atoll, "syncer"]) if table is syncer else command,
             nodes=max(table.nodes, engine.num_machines),
             image=table.image if "image" in engine.keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,

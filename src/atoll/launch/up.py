@@ -37,6 +37,7 @@ from atoll.launch.wanted import Wanted, recorded_places
 from atoll.launch.work import pack_work
 from atoll.node.part import Part, PartState, syncers_store
 from atoll.protocol.invite import Invite, read_invite
+from atoll.protocol.site import MARKS
 from atoll.runs.progress import Incident, Progress
 from atoll.runs.run_folder import (
     RUNS,
@@ -171,6 +172,10 @@ class Launch:
         for name in revoked:
             del core.parts[name]
             self.say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
+        marked = {part.table.command: part.name for part in parts if MARKS in part.table.env}
+        if marked:  # with `{site}`, they differ
+            command, name = next(iter(marked.items()))
+            self.say(name if len(marked) > 1 else "each site", "runs this command:", command)
         yield self._doing("checking the sites")
         at_once(self._check, dict.fromkeys(part.table.on for part in core.parts.values()))
         parts = list(core.parts.values())

@@ -155,7 +155,7 @@ def join_with(
     ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
     if plan is not None:
         plan = with_optimizers(plan, local.optimizers, ceiling)
-        if local.engine is not None and plan.assignment.division > 1:
+        if local.engine is not None and plan.assignment.accumulation < plan.job.accumulation:
             ranks.agreed(lambda: set_accumulation(local.engine, plan.assignment.accumulation))
     processes = _make_processes(ranks, local, run, name, options, plan)
     access = processes.jobs.model

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import os
@@ -27,6 +28,8 @@ from atoll.store.places import store_at
 
 LAST_WORK_S, POLL_S = 3.0, 0.5
 """How long a leaving learner's last work may take to end the run, and how often to ask."""
+LONG_WORD = 100
+"""Such a word is no option with a number, and a variable's size is limited."""
 NO_PYTHON = (
     "no Python process has loaded Atoll's hook. The command has to pass on the environment, so "
     "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
@@ -81,6 +84,7 @@ class SiteJob:
             site.RUN_ID: self.invite.run_id,
             site.CURVE: curve,
             site.SEED: seed,
+            site.COMMAND: json.dumps([word for word in self.line.words if len(word) < LONG_WORD]),
         }
 
     def _was_over(self) -> bool:

@@ -62,7 +62,7 @@ _LIMITS: dict[str, Limit] = {
     ),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
-    **dict.fromkeys(("guesses", "files"), _text(LONGEST_REMARK)),
+    **dict.fromkeys(("guesses", "files", "advice"), _text(LONGEST_REMARK)),
     **dict.fromkeys(("done", "step_share", "start", "stop"), _from(0, 1)),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),

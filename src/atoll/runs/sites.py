@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from atoll.core.marks import marks_in
 from atoll.core.settings import SettingsError
 from atoll.runs import prediction
 from atoll.runs.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
@@ -32,7 +33,8 @@ class LaunchTable:
     """[launch]: what all sites have in common."""
 
     command: str = ""
-    """The command that trains, in the working folder. `{site}` stands for the site's name."""
+    """The command that trains, in the working folder. `{site}` stands for the site's name. The
+    numbers in `{batch:N}` and `{length:N}` are divided among the sites."""
     setup: str = ""
     """Bash code that runs before each start, in the copy of your folder, such as `pip install` or
     `module load`. It must be safe to repeat."""
@@ -165,6 +167,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         site = _table(table, prediction.PredictedSite, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
+        marks_in(site.command)  # raises for a wrong one
         for own_name in names_of(site.name, site.count):
             command = site.command.replace("{site}", own_name)
             sites.append(replace(site, name=own_name, command=command, count=1))

@@ -15,9 +15,9 @@ is its part of the trusted sites' tokens, which makes M the *effective* number o
     8, 1, 1, 1             1.8   1.3     0.65    the fast site takes most of the steps anyway
     1, and three away      1.0   1       0.5
 
-A trainer's b is in its assignment. With slices (`loops.py`), b is M. A whole loop on whole batches
-keeps the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller batch by
-sqrt(b), and SGD doesn't.
+A site's b is in its assignment, also with marks. With slices (`loops.py`), b is M. A whole loop on
+whole batches keeps the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller
+batch by sqrt(b), and SGD doesn't.
 
 With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
 sites. Guests use the factor too, but don't change it.
@@ -31,6 +31,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import total
+from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import loops, shares
@@ -69,6 +70,9 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
     """What a site applies. `state.rate_factor` is the factor for whole batches."""
     factor, division = state.rate_factor, _division(state, member)
+    assignment = (member.plan or Plan()).assignment
+    if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
+        factor = min(factor, max(1.0, FACTOR_PER_SITE * division))  # it takes all of the steps
     num_sites = factor / FACTOR_PER_SITE if factor > 1 else 1.0
     if state.is_scaled and run.rate_factor == "auto":
         is_sgd = member.plan is not None and member.plan.job.optimizer == "sgd"
@@ -98,7 +102,8 @@ def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
     if state.first_training in ("", NEW_MODEL) or state.is_new_model:
         return False
-    if not state.length.kind(run).divides_work:
+    rules = [member.plan.assignment.batch for member in state.trusted() if member.plan]
+    if not (state.length.kind(run).divides_work or "marked" in rules or "shortened" in rules):
         return False
     # A site that has loaded other weights has been given the run's.
     return all(member.training in (FINE_TUNE, NEW_MODEL) for member in state.trusted())
