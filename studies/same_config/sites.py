@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 from atoll.core import events as ev
-from atoll.core.job import Data, Job, division_of
+from atoll.core.job import Data, Job
+from atoll.core.marks import division_of
 from atoll.core.plans import Plan
 from atoll.core.scaling import RATE
 from atoll.learner.scaled_steps import rate_of, with_optimizers

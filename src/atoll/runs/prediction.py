@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
-from atoll.core.job import division_of
+from atoll.core.marks import division_of
 from atoll.core.pace import Pace
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE

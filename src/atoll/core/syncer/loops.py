@@ -13,6 +13,9 @@ A new shape may make a script compile again, so slices only follow a clear gain.
 are once a loop has ended, because that loop has done its part of every step. Sites with different
 data keep their whole batches.
 
+**If no time can be saved**, because a batch can't be sliced and the command has no marks, the sites
+are stopped when the second one joins. Only then is it known that they have the same data.
+
 **Late sites.** A loop starts wherever its script starts. If a site is restarted while others train,
 or first comes more than `max_away_s` and `FIRST_STEPS` after them, it will reach its end long after
 they do. It helps meanwhile, but the run doesn't wait for it. Its schedule is behind too, and a high
@@ -22,9 +25,10 @@ rate would undo what the others gain as theirs decays. So it uses at most their 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from atoll.core.arithmetic import total
+from atoll.core.changes import WHY_WHOLE
 from atoll.core.events import NEVER
 from atoll.core.job import BatchSlice
 from atoll.core.plans import Plan
@@ -48,6 +52,12 @@ IS_LATE = (
     "{} has started its loop after the other sites. The run won't wait for it, so its script may "
     "be ended before its last lines"
 )
+UNDIVIDED = ("no_loader", "too_small")
+MARK = "Start the loop with `atoll run`, and mark its batch or its length"
+SAVES_NO_TIME = (
+    "no time would be saved: each site would do all of the work, because {}. {}. To go on "
+    "regardless, set allow_duplicate_work = true under [run], and restart the syncer"
+)
 
 
 def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) -> None:
@@ -65,6 +75,22 @@ def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) ->
         arrival = ON_TIME
     fields = {"learner": name, "arrival": arrival, "at_s": str(state.now_s)}
     out.record("loop", fields, Reason("loop", f"{name} has begun its loop"), wait=False)
+
+
+def why_not_beside(
+    name: str, plan: Plan, others: Mapping[str, Plan], run: RunSettings
+) -> Reason | None:
+    """Why this site's loop shouldn't begin beside those of the others."""
+    for other_name, other in others.items():
+        if not (plan.assignment.ends_itself and other.assignment.ends_itself):
+            continue
+        ours, theirs = plan.job.data, other.job.data
+        is_own = run.data_rule == "own" or ours.differs_from(theirs) or ours.key != theirs.key
+        whole = [each for each in (plan, other) if each.assignment.batch in UNDIVIDED]
+        if whole and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
+            why = WHY_WHOLE[whole[0].assignment.batch].format(job=whole[0].job)
+            return Reason("saves_no_time", SAVES_NO_TIME.format(why, whole[0].remarks.advice or MARK))
+    return None
 
 
 def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:

@@ -27,7 +27,6 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.job import Job
 from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.syncer import check, loops, progress, scaling, shares
@@ -134,7 +133,7 @@ class Members:
             return
         if state.asking.get(name) == said.process:
             return  # its new life is being written to disk, and it asks again every beat
-        if name not in state.guests and self._refuses_data(said):
+        if name not in state.guests and self._refuses_job(said):
             return
         state.incarnation += 1
         state.asking[name] = said.process
@@ -149,15 +148,17 @@ class Members:
             fields |= self._set_by_plan(name, said.plan)
         self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
 
-    def _refuses_data(self, said: msg.Standing) -> bool:
-        """Refuse a site whose data differs, although the user hasn't said so. At the run's start,
-        that costs a minute, so all sites are stopped. Nobody knows which one has the right data.
+    def _refuses_job(self, said: msg.Standing) -> bool:
+        """Refuse a site whose job doesn't fit those of the others. At the run's start, that costs
+        a minute, so all sites are stopped. Nobody knows which one has the right data.
         """
-        state, name = self.state, said.learner
+        state, name, plan = self.state, said.learner, said.plan or Plan()
         # A site that is away may be about to restart with new data too.
         away = {*state.roster.names(AWAY)} - self._joining().keys()
-        others = {who: job for who, job in self._jobs_beside(name).items() if who not in away}
-        reason = said.plan and state.length.undeclared(name, said.plan.job, others, self.run)
+        others = {who: own for who, own in self._plans_beside(name).items() if who not in away}
+        jobs = {who: own.job for who, own in others.items()}
+        reason = state.length.undeclared(name, plan.job, jobs, self.run)
+        reason = reason or loops.why_not_beside(name, plan, others, self.run)
         if not reason:
             return False
         if any(other in state.asking for other in others):
@@ -187,7 +188,7 @@ class Members:
             self._tell_refused(member.name, member.process, member.incarnation, reason)
             self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
 
-    def _jobs_beside(self, name: str) -> dict[str, Job]:
+    def _plans_beside(self, name: str) -> dict[str, Plan]:
         """Those of the other trusted sites that haven't stopped training, or are about to begin."""
         state = self.state
         plans = {
@@ -196,7 +197,7 @@ class Members:
             if not member.has_stopped and state.phase != ENDED
         }
         plans |= {other: Plan.from_record(fields) for other, fields in self._joining().items()}
-        return {other: (plan or Plan()).job for other, plan in plans.items() if other != name}
+        return {other: plan or Plan() for other, plan in plans.items() if other != name}
 
     def _joining(self) -> dict[str, dict[str, str]]:
         """The records of the trusted sites whose new lives aren't on disk yet."""
@@ -221,7 +222,7 @@ class Members:
         now = Situation(
             is_founding=self._is_founding(name),
             has_ended=state.phase == ENDED,
-            others=self._jobs_beside(name),
+            others={other: own.job for other, own in self._plans_beside(name).items()},
             before=state.sites[name].plan if name in state.sites else None,
         )
         fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}

@@ -1,0 +1,57 @@
+"""Whole loops that would save no time, or lose a site's data, are stopped when they meet."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from atoll.core.job import Data, Job, RunRules, assign
+from atoll.core.marks import Marks
+from atoll.core.messages import Standing
+from atoll.core.plans import Plan, Remarks
+from core.syncer.test_length import Run
+
+SINGLE_ROWS = Job(Data(1, 800, 800, "indexed", "reefs"), steps=800, ends_itself=True)
+NO_LOADER = Job(ends_itself=True)
+
+
+def refusals(one: Job, other: Job, rules: RunRules = RunRules(2), **run: Any) -> list[str]:  # noqa: B008
+    """What the two sites are told."""
+    found = Run(**run)
+    for name, job in (("a", one), ("b", other)):
+        plan = Plan(job, assign(job, rules), Remarks(advice="Write this"))
+        found.tell(Standing(name, "p", "l", 1, plan=plan))
+    return [news.why for news in found.news.values() if news.refused]
+
+
+def with_data(job: Job, **facts: Any) -> Job:
+    return replace(job, data=replace(job.data, **facts))
+
+
+@pytest.mark.parametrize("job", [SINGLE_ROWS, NO_LOADER])
+def test_loops_that_save_no_time_are_stopped_with_the_words_to_add(job: Job) -> None:
+    one, other = refusals(job, job)
+    assert one == other and "no time would be saved" in one and ". Write this. " in one
+
+
+@pytest.mark.parametrize(
+    ("other", "rules", "run"),
+    [
+        (with_data(SINGLE_ROWS, digest="moors"), {}, {}),
+        (SINGLE_ROWS, {}, {"data": "own"}),
+        (SINGLE_ROWS, {}, {"allow_duplicate_work": True}),
+        (SINGLE_ROWS, {"divide_batch": False}, {}),
+        (SINGLE_ROWS, {"has_length": True}, {"budget_steps": 100}),
+        (SINGLE_ROWS, {"marks": Marks(is_shortened=True)}, {}),
+    ],
+)
+def test_these_go_on(other: Job, rules: dict[str, Any], run: dict[str, Any]) -> None:
+    assert not refusals(SINGLE_ROWS, other, RunRules(2, **rules), **run)
+
+
+def test_reinforcement_learning_and_commands_that_name_other_data_go_on() -> None:
+    rollouts = replace(NO_LOADER, training="reinforcement")
+    assert not refusals(rollouts, rollouts)
+    assert not refusals(with_data(NO_LOADER, source="a"), with_data(NO_LOADER, source="b"))
