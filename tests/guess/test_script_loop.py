@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from torch import nn
 from torch.utils.data import DataLoader
 
 from atoll.guess.script_loop import ScriptLoop, read_loop
@@ -28,6 +29,8 @@ def played(folder: Path, code: str) -> tuple[ScriptLoop | None, list[bool]]:
         "test": lambda: behind.append(loops[0].is_behind),
         "loader": DataLoader(range(10), 2),
         "args": SimpleNamespace(epochs=3, start=2),
+        "model": nn.Linear(1, 1),
+        "schedule": type("Scheduler", (), {"step": lambda _: None})(),
         "tqdm": lambda items, **_: items,
     }
     script = folder / "train.py"
@@ -69,10 +72,16 @@ def test_without_a_loop_or_its_source_nothing_is_known(tmp_path: Path, code: str
 @pytest.mark.parametrize(
     ("code", "behind"),
     [
-        ("for epoch in range(2):\n train()\n test()\ntest()", [False, False, True]),
-        ("run = train\nfor epoch in range(1):\n run()\n test()\ntest()", [False, True]),
+        ("for epoch in range(2):\n train()\n test()\ntest()", [False, True, True]),
+        ("for epoch in range(1, 3):\n train()\n test()\n schedule.step()", [False, True]),
+        ("for epoch in range(1):\n train()\n test()\n step()", [False]),
+        ("for epoch in range(2, 0, -1):\n train()\n test()", [False, False]),
+        ("for epoch in 'a':\n train()\n test()", [False]),
+        ("run = train\nfor epoch in range(2):\n epoch and test()\n run()", [False]),
+        ("def score():\n test()\n model.train()\ntrain()\nscore()", [True]),
+        ("run = train\nfor epoch in range(1):\n run()\n test()\ntest()", [True, True]),
         ("train()\ntest()\ntrain()\ntest()", [False, True]),
-        ("train()\nfor epoch in range(1):\n train()\n test()", [False]),
+        ("train()\nfor epoch in range(2):\n test()\n train()", [False, False]),
         ("train()\nfor batch in loader: test()", [True] * 5),
         ("def main():\n train()\n test()\nmain()", [True]),
     ],

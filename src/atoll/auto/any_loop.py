@@ -164,6 +164,7 @@ class AnyLoop:
             if not ours.step(applied=not self._num_skipped):
                 last_lines.run_has_ended()
             self._num_skipped = 0
+            last_lines.stepped()
 
         after_each_step(learner, report_step)
 

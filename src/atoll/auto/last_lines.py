@@ -1,6 +1,6 @@
 """Lets the lines after an unknown loop, such as a test and `torch.save`, use the run's final model.
 
-The script's first evaluation or save after its loop waits for the run's end. That needs a run which
+The script's first evaluation or save after its last step waits for the run's end. That needs a run which
 ends with its loops, and a single process: of several, often only one evaluates or saves, but all
 have to leave together. If the run ends before the loop, the script is ended.
 """
@@ -35,6 +35,10 @@ NOT_MERGED = (
     "what the command has tested or saved lacks the other sites' last steps. Get the merged model "
     "with `atoll export`"
 )
+TESTED_EARLY = (
+    "the command's last evaluation lacked the other sites' last steps. From here on it has the "
+    "merged model, whose score may differ"
+)
 TRAINS_ON = (
     "the command went on training after its loop had ended, and the run with it. Call "
     "atoll.attach(model, optimizer) in the script, and give the run a length with --steps"
@@ -51,6 +55,8 @@ class LastLines:
         self._trainer = _this_thread()
         self._is_settled = False
         """Whether it is decided which model the last lines get."""
+        self._has_tested = False
+        """Whether the model has been evaluated since its last step."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Look out for the first evaluation or save after the loop."""
@@ -67,6 +73,10 @@ class LastLines:
             not_copied(model.register_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
             not_copied(model.register_load_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
         wrap(torch, "save", self._save)
+
+    def stepped(self) -> None:
+        """Call this after each step."""
+        self._has_tested = False
 
     def run_has_ended(self) -> NoReturn:
         """End the loop."""
@@ -92,6 +102,7 @@ class LastLines:
     def _before_forward(self, *_: object) -> None:
         if not (torch.is_grad_enabled() and self._model.training):
             self._before_use()
+            self._has_tested = True
 
     def _before_use(self, *_: object) -> None:
         """Before an evaluation, a save or a load: after the loop, wait for the final model."""
@@ -109,6 +120,8 @@ class LastLines:
         learner.close()
         if has_own_result:
             return
+        if self._has_tested:
+            log.warning(TESTED_EARLY)
         install_final_model(learner, LocalModel(self._model, (), None, None), "", SiteOptions())
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))

@@ -2,8 +2,8 @@
 
     for epoch in range(1, args.epochs + 1):     14 epochs
         train(model, loader)                    └ for batch in loader: 938 steps each
-        test(model)
-    torch.save(model.state_dict(), "net.pt")    here the training is behind us
+        test(model)                             in epoch 14, the training is behind us here
+    torch.save(model.state_dict(), "net.pt")    and here
 
 The loop's length is the product of the lengths of all loops around the step. That is too long if
 the loop breaks off, so it only serves to show the run's progress. Any loop that can't be measured
@@ -17,7 +17,7 @@ import inspect
 import linecache
 import math
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from traceback import walk_stack, walk_tb
@@ -49,6 +49,9 @@ OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
     ast.FloorDiv: operator.floordiv,
 }
 
+UNKNOWN = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+"""What working out an expression may raise."""
+
 _Place = tuple[FrameType, int]
 """A function's frame, and the number of the line at which it is."""
 
@@ -58,8 +61,8 @@ class _Line(NamedTuple):
 
     loops: tuple[ast.stmt | ast.expr, ...]
     """The loops around it, outermost first."""
-    calls_ahead: frozenset[str]
-    """The names of what the function may still call."""
+    calls: tuple[ast.Call, ...]
+    """All that the function makes."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,8 @@ class ScriptLoop:
     trainers: frozenset[str]
     """The names of the functions that lead to the step."""
     num_steps: int | None
+    lines: Mapping[CodeType, int]
+    """Where each of those functions was."""
 
     @property
     def is_behind(self) -> bool:
@@ -83,7 +88,15 @@ class ScriptLoop:
     def _is_behind(self, places: Iterable[_Place]) -> bool:
         for frame, number in _in_script(places):
             line = _line_at(frame.f_code, number)
-            if line is None or self.loops & {*line.loops} or self.trainers & line.calls_ahead:
+            if line is None:
+                return False
+            going_on = [loop for loop in line.loops if not _is_in_last_turn(loop, frame)]
+            has_trained = number > self.lines.get(frame.f_code, 0)
+            if self.loops & {*(going_on if has_trained else line.loops)}:
+                return False
+            first_ahead = going_on[0].lineno if going_on else number + 1
+            ahead = (call for call in line.calls if call.lineno >= first_ahead)
+            if any(_name_of(call) in self.trainers and _may_train(call, frame) for call in ahead):
                 return False
         return True
 
@@ -103,7 +116,8 @@ def read_loop() -> ScriptLoop | None:
         return None
     trainers = frozenset(["step", *(frame.f_code.co_name for frame, _ in places)])
     num_steps = math.prod(map(length_of, collections))
-    return ScriptLoop(frozenset(loops), trainers, num_steps or None)
+    lines = {frame.f_code: number for frame, number in places}
+    return ScriptLoop(frozenset(loops), trainers, num_steps or None, lines)
 
 
 def _in_script(places: Iterable[_Place]) -> list[_Place]:
@@ -136,9 +150,32 @@ def _line_at(code: CodeType, number: int) -> _Line | None:
         for node in nodes
         if isinstance(node, LOOPS) and node.lineno <= number <= (node.end_lineno or 0)
     ]
-    first_ahead = loops[0].lineno if loops else number + 1
-    calls = [node for node in nodes if isinstance(node, ast.Call) and node.lineno >= first_ahead]
-    return _Line(tuple(loops), frozenset(map(_name_of, calls)))
+    return _Line(tuple(loops), tuple(node for node in nodes if isinstance(node, ast.Call)))
+
+
+def _is_in_last_turn(loop: ast.AST, frame: FrameType) -> bool:
+    """We only know that of a `range` with a step of 1."""
+    turns = _collection_of(loop, frame)
+    match loop:
+        case ast.For(ast.Name(name)) if isinstance(turns, range) and turns.step == 1:
+            turn = frame.f_locals.get(name, frame.f_globals.get(name))
+            return type(turn) is int and turn == turns.stop - 1
+    return False
+
+
+def _may_train(call: ast.Call, frame: FrameType) -> bool:
+    """`model.train()` and `scheduler.step()` only have the names of functions that do."""
+    if not isinstance(call.func, ast.Attribute):
+        return True
+    try:
+        owner = _value_of(call.func.value, frame)
+    except UNKNOWN:
+        return True
+    if call.func.attr == "train":
+        code = getattr(getattr(owner, "train", None), "__code__", None)
+        return "mode" not in getattr(code, "co_varnames", ())
+    is_schedule = any("Scheduler" in kind.__name__ for kind in type(owner).__mro__)
+    return owner is not None and not is_schedule
 
 
 def _name_of(call: ast.Call) -> str:
@@ -161,7 +198,7 @@ def _collection_of(loop: ast.AST, frame: FrameType) -> object:
         if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
             limits[0] = 0  # a script that resumes from a checkpoint mustn't shorten the run
         return range(*limits)
-    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+    except UNKNOWN:
         return None
 
 

@@ -16,6 +16,10 @@ data keep their whole batches.
 **If no time can be saved**, because a batch can't be sliced and the command has no marks, the sites
 are stopped when the second one joins. Only then is it known that they have the same data.
 
+**Unlike data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
+So loops of different lengths over different data are stopped too. If their speeds differ instead,
+the run fails at its end.
+
 **Late sites.** A loop starts wherever its script starts. If a site is restarted while others train,
 or first comes more than `max_away_s` and `FIRST_STEPS` after them, it will reach its end long after
 they do. It helps meanwhile, but the run doesn't wait for it. Its schedule is behind too, and a high
@@ -35,6 +39,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import shares
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.length import FIRST, LATE, ON_TIME
 from atoll.core.syncer.roster import AWAY, Member
@@ -57,6 +62,22 @@ MARK = "Start the loop with `atoll run`, and mark its batch or its length"
 SAVES_NO_TIME = (
     "no time would be saved: each site would do all of the work, because {}. {}. To go on "
     "regardless, set allow_duplicate_work = true under [run], and restart the syncer"
+)
+UNEVEN = 1.25
+"""If one loop is this many times as long as another, the run would drop a tenth of their work."""
+LONG_LOOPS = (
+    "give the script so many epochs that no loop ends, and give the run a length and its kind of "
+    "data"
+)
+UNEVEN_LOOPS = (
+    "{} and {} have different data, and their loops have {:,} and {:,} steps. Once the shorter one "
+    "has ended, the model would forget its data. If the data is of one kind, like the shards of a "
+    'corpus, set data = "alike" under [run], and restart the syncer. Otherwise '
+    f"{LONG_LOOPS}: --steps {{}} --data unlike"
+)
+DROPPED_WORK = (
+    "only {:.0%} of the training is in the model, because the sites' data is unlike, and one loop "
+    f"was faster than another. For a better model, {LONG_LOOPS}: --steps N --data unlike"
 )
 
 
@@ -90,7 +111,17 @@ def why_not_beside(
         if whole and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
             why = WHY_WHOLE[whole[0].assignment.batch].format(job=whole[0].job)
             return Reason("saves_no_time", SAVES_NO_TIME.format(why, whole[0].remarks.advice or MARK))
+        lengths = other.job.steps, plan.job.steps
+        if is_own and run.likeness != "alike" and max(lengths) > UNEVEN * min(lengths) > 0:
+            return Reason("uneven", UNEVEN_LOOPS.format(other_name, name, *lengths, total(lengths)))
     return None
+
+
+def dropped_work(state: SyncerState, run: RunSettings) -> str:
+    """Why a run of whole loops has failed, if shares have kept much of its work out."""
+    counted = shares.share_counted(state)
+    has_failed = not state.length.limit(run) and UNEVEN * counted < 1
+    return DROPPED_WORK.format(counted) if has_failed else ""
 
 
 def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:

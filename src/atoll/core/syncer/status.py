@@ -61,6 +61,8 @@ class CoreStatus(TypedDict, total=False):
     """What Atoll changes in the sites' training (`core/changes.py`)."""
     findings: list[str]
     """What the models have received (`check.py`)."""
+    dropped_work: str
+    """See `loops.dropped_work`."""
     late_loops: list[str]
     """A warning for each site that the run won't wait for."""
     seen: dict[str, shares.Seen]
@@ -125,6 +127,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": check.findings(state),
+        "dropped_work": loops.dropped_work(state, run),
         "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
@@ -268,6 +271,8 @@ def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     gone = shares.absent(state, settings, run)
     if not gone and held_s < run.max_away_s:
         return ""
+    if ended := [name for name in gone if name in state.length.loops.finished]:
+        return f"the loop has ended at {enumerated(ended)}, so no further work counts"
     can_retire = any(name in state.sites for name in gone)  # not a site that has never joined
     fix = f"; to go on without it: atoll remove RUN {gone[0]}" if can_retire else ""
     return (
