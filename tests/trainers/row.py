@@ -34,7 +34,8 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     prepare: str | None = None
     """A shell command that puts `inputs/` into the trainer's format."""
     command: str
-    """With `{rate}`, `{script}`, and `{site}` as in `atoll up`."""
+    """With `{rate}`, `{script}`, and `{site}` and marks as in `atoll up`. Without its marks, the
+    command has to stop with advice."""
     rate: float
     """It should be one machine's best learning rate. `--tune` compares it with two others."""
     env: dict[str, str] = {}

@@ -148,7 +148,8 @@ def up(
         launch["command"] = shlex.join(words)
         name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
         tables = {
-            "run": {"run": name, "budget_steps": steps} | {key: run[key] for key in run if run[key]},
+            "run": {"run": name, "budget_steps": steps}
+            | {key: run[key] for key in run if run[key]},
             "job": _job_table(corrections or []),
             "launch": {key: value for key, value in launch.items() if value},
         }

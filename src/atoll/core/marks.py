@@ -69,7 +69,9 @@ def marks_in(command: str) -> list[tuple[str, int]]:
     for match in _BRACES.finditer(command):
         name, rest = match[1], match[2] or ""
         has_number = re.fullmatch(":[1-9][0-9]{0,14}", rest)
-        is_near = name.lower() in MISTAKEN or difflib.get_close_matches(name.lower(), KINDS, 1, 0.75)
+        is_near = name.lower() in MISTAKEN or difflib.get_close_matches(
+            name.lower(), KINDS, 1, 0.75
+        )
         is_format = re.fullmatch(r":0[0-9]+d?", rest)  # of a file's name, as in {batch:04d}
         if name in KINDS and has_number:
             found.append((name, int(rest[1:])))

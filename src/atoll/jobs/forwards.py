@@ -84,5 +84,3 @@ def num_tokens(batch: object) -> int:
     tensors = [tensor for tensor in tensors_in(batch) if tensor.dim()]
     whole = [tensor.numel() for tensor in tensors if not tensor.is_floating_point()]
     return max(whole or [len(tensor) for tensor in tensors], default=0)
-
-

@@ -81,6 +81,21 @@ def test_slices_follow_the_speeds_and_add_up_to_one_machines_rows(
     assert status["share_trained"] == 1 and status["merged_steps"] == pytest.approx(100, abs=5)
 
 
+@pytest.mark.parametrize("delay_s", [0.0, 2.0, 5.0])
+def test_pauses_between_epochs_leave_equal_sites_their_slices(delay_s: float) -> None:
+    class Pausing(Scripts):
+        def step(self, learner: str) -> int:
+            rows, node = super().step(learner), self.run[learner]
+            pause_s = 3.0 * (node.step % 15 == 14) + delay_s * (learner == "b" and not node.step)
+            node.island = replace(node.island, step_s=node.island.step_s + pause_s)
+            sizes.add(self.rows_of(learner))
+            return rows
+
+    sizes = set[int]()
+    Pausing(0.8, 0.8).finish()
+    assert sizes == {16}
+
+
 def test_survivor_takes_the_whole_batch_but_not_while_the_syncer_restarts() -> None:
     scripts = Scripts(4, 4)
     run = scripts.run.go(20)

@@ -45,12 +45,15 @@ from atoll.core.syncer.length import FIRST, LATE, ON_TIME
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import SyncerState
 
-FEWEST_STEPS, TIMED_STEPS = 3, 12
-"""Slices follow the mean time of at least so many steps: at each site, and at the fastest."""
+FEWEST_STEPS = 3
+"""Slices follow the mean time of at least so many steps at each site."""
 PREFETCHED_STEPS = 12
 """After a change, these aren't timed: a loader has prefetched batches with the old slice."""
 CLEAR_GAIN = 1.1
 """New slices have to make the slowest loop this many times as fast."""
+PAUSE_STEPS = 6
+"""They also have to gain more than a pause of so many steps could explain. A loop pauses between
+two epochs, and the steps that were timed may include such a pause at only one site."""
 FIRST_STEPS = 12
 """A site that comes during another's first steps is on time, however long those take."""
 IS_LATE = (
@@ -110,7 +113,9 @@ def why_not_beside(
         whole = [each for each in (plan, other) if each.assignment.batch in UNDIVIDED]
         if whole and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
             why = WHY_WHOLE[whole[0].assignment.batch].format(job=whole[0].job)
-            return Reason("saves_no_time", SAVES_NO_TIME.format(why, whole[0].remarks.advice or MARK))
+            return Reason(
+                "saves_no_time", SAVES_NO_TIME.format(why, whole[0].remarks.advice or MARK)
+            )
         lengths = other.job.steps, plan.job.steps
         if is_own and run.likeness != "alike" and max(lengths) > UNEVEN * min(lengths) > 0:
             return Reason("uneven", UNEVEN_LOOPS.format(other_name, name, *lengths, total(lengths)))
@@ -169,13 +174,14 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         crew = [member.name for member in members]
         num_slices = len(crew) + _num_expected(state, settings, run)
     costs_s = [_cost_s(state, member) for member in members]
-    most_steps = max(member.step - member.timed_step for member in members)
-    is_timed = len(costs_s) == num_slices and all(costs_s) and most_steps >= TIMED_STEPS
+    is_timed = len(costs_s) == num_slices and all(costs_s)
     slices = _slices_for(costs_s if is_timed else [1.0] * num_slices, plans)
     if crew == loops.crew and num_slices == len(loops.slices):
         if not is_timed:
             return
-        if _longest_s(loops.slices, costs_s) < CLEAR_GAIN * _longest_s(slices, costs_s):
+        num_steps = min(member.step - member.timed_step for member in members)
+        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps)
+        if _longest_s(loops.slices, costs_s) < gain * _longest_s(slices, costs_s):
             return
     before = [loops.slice_of(member.name) for member in members]
     loops.crew, loops.slices = crew, slices

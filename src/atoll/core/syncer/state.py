@@ -491,7 +491,9 @@ class SyncerState:
                 absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True)
                 remember(self.missing, fields["learner"], absence)
             case "lease":
-                self.leases.saved(int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields))
+                self.leases.saved(
+                    int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
+                )
             case "read":
                 self.leases.remove(blocks_in(fields))
             case "phase":
