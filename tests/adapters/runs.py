@@ -59,7 +59,7 @@ class Sites:
         )
 
     def up(
-        self, command: str, names: Sequence[str] = SITES, run: str = ""
+        self, command: str, names: Sequence[str] = SITES, run: str = "", *options: str
     ) -> subprocess.CompletedProcess[str]:
         """`run` has more lines for the run file."""
         tables = "".join(f'[[site]]\nname = "{name}"\non = "here"\n' for name in names)
@@ -67,7 +67,7 @@ class Sites:
         (self.home / "reef.toml").write_text(f'[run]\nrun = "reef"\n{run}\n{launch}{tables}')
         for file in self.home.glob("*.ready"):
             file.unlink()
-        return self.call("-m", "atoll", "up", "reef.toml", SITES=str(len(names)))
+        return self.call("-m", "atoll", "up", "reef.toml", *options, SITES=str(len(names)))
 
     def train(self, command: str, way: Way = "up") -> None:
         """Train at three sites, and export the model."""
@@ -131,7 +131,7 @@ def rate_factors(steps: Sequence[Step], first: float, last: float, skipped: floa
     return median(step.rate / (reef.RATE * (1 - at)) for step, at in pairs if first < at < last)
 
 
-def check_model(home: Path) -> None:
+def check_model(home: Path, names: Sequence[str] = SITES) -> None:
     """The export has 90% of one machine's gain, and every site's script has saved it."""
     exported, model = load_file(home / "export/model.safetensors"), reef.Net()
     untrained_loss = _held_out_loss(model)
@@ -145,7 +145,7 @@ def check_model(home: Path) -> None:
     gain = untrained_loss - _held_out_loss(model)
     model.load_state_dict(exported)
     assert (untrained_loss - _held_out_loss(model)) / gain >= 0.9
-    for name in SITES:
+    for name in names:
         torch.testing.assert_close(
             load_file(home / f"{name}.safetensors"), exported, atol=0, rtol=0
         )

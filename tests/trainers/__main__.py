@@ -96,7 +96,12 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
     if not alone.has_learned:
         raise BrokenRowError(f"one machine hardly learns: {alone.untrained_loss} -> {alone.loss}")
     print(f"  training at {options.sites} sites")
-    together = player.together(options.sites)
+    together = player.together(options.sites, is_marked=not row.marks)
+    if row.marks:
+        if judge(alone, together)[0] != "stops with advice":
+            raise BrokenRowError(f"without its marks, it isn't stopped: {together.trouble}")
+        print(f"  without its marks: {together.trouble}\n  training with them")
+        together = player.together(options.sites)
     verdict, _ = judge(alone, together)
     cells = table.cells_of(player, alone, together)
     for heading, cell in cells.items():

@@ -22,6 +22,7 @@ from statistics import fmean, stdev
 from tokenizers import Tokenizer
 
 import soft_gpu
+from atoll.core.marks import divided
 from trainers.environments import Environment
 from trainers.received import Received, read_probe
 from trainers.row import BUILD, HERE, Row
@@ -53,7 +54,7 @@ class Player:
 
     def alone(self, rate: float) -> Alone:
         """One machine's run doesn't depend on Atoll, so it is only repeated if the row changes."""
-        folder, command = self._folder(f"alone-{rate:g}"), self._command(rate)
+        folder, command = self._folder(f"alone-{rate:g}"), self._command(rate, is_marked=False)
         stamp, digest = folder / "trained", self._digest(command)
         if not stamp.exists() or stamp.read_text() != digest:
             self._prepare(folder)
@@ -67,11 +68,11 @@ class Player:
         before, after = json.loads((folder / "losses.json").read_text()).values()
         return Alone(self._received(folder), fmean(before), fmean(after), _noise(before, after))
 
-    def together(self, num_sites: int) -> Together:
-        folder = self._folder(f"{num_sites}-sites")
+    def together(self, num_sites: int, is_marked: bool = True) -> Together:
+        folder = self._folder(f"{num_sites}-sites" + ("" if is_marked else "-unmarked"))
         self._prepare(folder)
         up = ["atoll", "up", "--name", "run", *["--site", "here"] * num_sites, "--"]
-        command = shlex.split(self._command(self.row.rate))
+        command = shlex.split(self._command(self.row.rate, is_marked))
         variables = self._probing(folder, num_sites) | {"PROBE_STEP_S": str(STEP_S)}
         try:
             code = self._run(folder, "up", [*up, *command], variables)
@@ -97,8 +98,9 @@ class Player:
     def _folder(self, name: str) -> Path:
         return BUILD / "runs" / self.row.name / name
 
-    def _command(self, rate: float) -> str:
+    def _command(self, rate: float, is_marked: bool) -> str:
         command = self.row.command.replace("{rate}", f"{rate:f}".rstrip("0"))  # YAML needs a point
+        command = command if is_marked else divided(command, 1)[0]
         return command.replace("{script}", f"{self.scripts}/{self.row.script}")
 
     def _digest(self, command: str) -> str:

@@ -8,6 +8,8 @@ from typing import Literal
 
 import msgspec
 
+from atoll.core.marks import marks_in
+
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "trainers"
 Verdict = Literal["works", "saves no time", "stops with advice", "fails", "silently wrong"]
@@ -48,6 +50,11 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     replaced: str = "nothing"
     """What differs from the example for lack of a GPU."""
     expected: Verdict = "works"
+
+    @property
+    def marks(self) -> str:
+        """Those in its command."""
+        return " ".join(f"{{{kind}:{number}}}" for kind, number in marks_in(self.command))
 
     @property
     def file(self) -> Path:

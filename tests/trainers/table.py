@@ -20,6 +20,8 @@ def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]
     """A row's cells, by their headings. Shares are of one machine's figure."""
     verdict, reason = judge(alone, together)
     result = f"**{verdict}**" if verdict == "silently wrong" else verdict
+    if player.row.marks:
+        result += f" with `{player.row.marks}`"
     if reason is not None:
         result += f": {reason[:LONGEST_REASON]}".replace("|", "/")
     counts, num_rows = together.received.rows_by_site().values(), alone.received.num_rows

@@ -1,8 +1,8 @@
 """Lets the lines after an unknown loop, such as a test and `torch.save`, use the run's final model.
 
-The script's first evaluation or save after its last step waits for the run's end. That needs a run which
-ends with its loops, and a single process: of several, often only one evaluates or saves, but all
-have to leave together. If the run ends before the loop, the script is ended.
+The script's first evaluation or save after its last step waits for the run's end. That needs a run
+which ends with its loops, and a single process: of several, often only one evaluates or saves, but
+all have to leave together. If the run ends before the loop, the script is ended.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from atoll.core.job import WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
-from atoll.core.received import Received
+from atoll.core.received import NOTHING, Received
 from atoll.core.scaling import scaled_rate
 from atoll.core.syncer.causes import enumerated
 
@@ -55,7 +55,7 @@ class SiteChanges:
     plan: Plan | None
     run: RunProgress
     num_sites: int
-    received: Received = Received()
+    received: Received = NOTHING
 
     def by_subject(self) -> dict[str, str]:
         """A sentence for each subject that has one."""

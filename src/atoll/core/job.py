@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeVar
 
-from atoll.core.marks import Marks, division_of
+from atoll.core.marks import UNMARKED, Marks, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
 
 T = TypeVar("T")
@@ -157,7 +157,7 @@ class RunRules:
     """Whether the user has given the run a length of its own, as with `--steps`."""
     is_guest: bool = False
     """Whether this site is a guest."""
-    marks: Marks = Marks()
+    marks: Marks = UNMARKED
     """What this site's command has had divided. Its job has the divided numbers."""
 
 
@@ -216,7 +216,7 @@ def assign(job: Job, run: RunRules) -> Assignment:
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
     if run.marks.division > 1:  # the accumulation may make up for the other sites
-        rest = replace(run, num_sites=run.num_sites // run.marks.division, marks=Marks())
+        rest = replace(run, num_sites=run.num_sites // run.marks.division, marks=UNMARKED)
         return "divided" if _rule_for_trainer(job, rest) == "divided" else "marked"
     if run.num_sites == 1:
         return "alone"

@@ -55,6 +55,9 @@ class Marks(NamedTuple):
         return cls(division, batch, bool(is_shortened))
 
 
+UNMARKED = Marks()
+
+
 def division_of(number: int, num_sites: int) -> int:
     """b: the largest divisor of a number that doesn't exceed the number of sites."""
     return max(b for b in range(1, num_sites + 1) if number % b == 0)

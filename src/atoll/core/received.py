@@ -20,3 +20,6 @@ class Received(NamedTuple):
     """The keyed checksum of that sample; empty if there is none yet."""
     stream_row: int = 0
     """How far the site has read in its stream, if it has one (`syncer/seats.py`)."""
+
+
+NOTHING = Received()

@@ -1,5 +1,7 @@
-"""The one hook into data loading. Every iterator of a `DataLoader` asks the property
-`_index_sampler` for the indices of its batches, and gets a `Draws` instead:
+"""The one hook into data loading.
+
+Every iterator of a `DataLoader` asks the property `_index_sampler` for the indices of its batches,
+and gets a `Draws` instead:
 
     iter(loader) -> Draws -> the site's `Dealer`, while the loader trains (`dealing.py`)
                           -> the loader's own sampler, before joining and for an evaluation

@@ -354,8 +354,8 @@ class LaunchCore:
         if failed and not finished:
             fix = f"see `atoll logs {run} {failed[0]}`. `atoll down {run}` still fetches the model"
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
-        if why := self.status.get("dropped_work"):
-            yield Fail("", f"{why}. `atoll down {run}` still fetches the model")
+        if dropped := self.status.get("dropped_work"):
+            yield Fail("", f"{dropped}. `atoll down {run}` still fetches the model")
         self.stage = "over"
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough

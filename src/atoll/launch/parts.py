@@ -18,7 +18,7 @@ from typing import TypeVar
 import msgspec
 import tomli_w
 
-from atoll.core.marks import Marks, divided
+from atoll.core.marks import UNMARKED, divided
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
@@ -131,7 +131,7 @@ def bare_parts(
         if file.launch.wait_for_optimizer:
             env[WAIT_FOR_OPTIMIZER] = "1"
         command, marks = divided("" if table is syncer else table.command, run.protocol.M)
-        if marks != Marks():
+        if marks != UNMARKED:
             env[MARKS] = marks.to_text()
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(

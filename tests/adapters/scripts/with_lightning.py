@@ -12,6 +12,7 @@ parser.add_argument("--save_steps", type=int, default=10**6)
 parser.add_argument("--resume")
 parser.add_argument("--restores_late", action="store_true")
 parser.add_argument("--stream", action="store_true")
+parser.add_argument("--epochs", type=int, default=1, help="divide the rows, and count epochs")
 asked = parser.parse_args()
 
 
@@ -19,10 +20,15 @@ class Module(reef.Net, lightning.LightningModule):
     def training_step(self, rows):
         return self(rows)
 
+    def validation_step(self, rows):
+        with open(f"{reef.SITE}.validated", "a") as file:  # noqa: PTH123
+            print(self.current_epoch, file=file)
+
     def configure_optimizers(self):
         optimizer = torch.optim.Adam(self.parameters(), reef.RATE)
-        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, reef.NUM_STEPS)
-        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+        interval, length = ("epoch", asked.epochs) if asked.epochs > 1 else ("step", reef.NUM_STEPS)
+        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, length)
+        return [optimizer], [{"scheduler": schedule, "interval": interval}]
 
 
 class Strategy(lightning.pytorch.strategies.SingleDeviceStrategy):
@@ -38,9 +44,12 @@ trainer = lightning.Trainer(
     accumulate_grad_batches=reef.ACCUMULATION,
     callbacks=[saver],
     logger=False,
-    **{"max_steps": reef.NUM_STEPS} if asked.stream else {"max_epochs": 1},
+    num_sanity_val_steps=0,
+    val_check_interval=1.0 if asked.stream else 0.5,
+    **{"max_steps": reef.NUM_STEPS} if asked.stream else {"max_epochs": asked.epochs},
 )
-rows = reef.Stream() if asked.stream else reef.ROWS
+rows = reef.Stream() if asked.stream else reef.ROWS[: reef.NUM_ROWS // asked.epochs]
 reef.start_together()
-trainer.fit(module, DataLoader(rows, reef.BATCH_SIZE, not asked.stream), ckpt_path=asked.resume)
+loaders = DataLoader(rows, reef.BATCH_SIZE, not asked.stream), DataLoader([0])
+trainer.fit(module, *loaders, ckpt_path=asked.resume)
 reef.save(module.state_dict())

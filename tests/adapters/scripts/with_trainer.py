@@ -14,6 +14,7 @@ parser.add_argument("--shard", choices=["ann", "bob", "cy"])
 parser.add_argument("--save_steps", type=int, default=10**6)
 parser.add_argument("--resume")
 parser.add_argument("--stream", action="store_true")
+parser.add_argument("--epochs", type=int, default=1, help="and save after each")
 parser.add_argument("--output_dir", default="out")
 asked = parser.parse_args()
 
@@ -30,7 +31,8 @@ args = TrainingArguments(
     asked.output_dir,
     per_device_train_batch_size=reef.BATCH_SIZE,
     gradient_accumulation_steps=reef.ACCUMULATION,
-    num_train_epochs=1,
+    num_train_epochs=asked.epochs,
+    save_strategy="epoch" if asked.epochs > 1 else "steps",
     max_steps=reef.NUM_STEPS if asked.stream else -1,
     learning_rate=reef.RATE,
     max_grad_norm=0,

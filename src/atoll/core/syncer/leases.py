@@ -1,8 +1,8 @@
 """Who trains on which rows. Nothing is skipped, and repetitions are counted.
 
 All sites know the same endless order of the rows: pass after pass, each newly shuffled
-(`jobs/passes.py`, or `core/order.py`). Each pass is cut into numbered *blocks* of `size` rows, and a
-site *leases* the next block whenever it begins one. So fast sites read more, and no two read the
+(`jobs/passes.py`, or `core/order.py`). Each pass is cut into numbered *blocks* of `size` rows, and
+a site *leases* the next block whenever it begins one. So fast sites read more, and no two read the
 same.
 
     not handed out yet  ->  held by a life  ->  done
@@ -139,7 +139,7 @@ class LeaseBook:
     def grant(self, life: int, span: int = 1, takes_rests: bool = True) -> Lease:
         """Lease the first `span` blocks that have been returned, or else the next new ones.
 
-        With `takes_rests`, fewer returned ones will do, because no other site could use them better.
+        With `takes_rests`, fewer returned ones will do, because no other site suits them better.
         """
         returned = set(self.returned)
         groups = (self._group_of(block, span) for block in self.returned)
