@@ -384,8 +384,23 @@ def test_schedule_follows_the_progress_of_the_run(
         for _ in range(200):
             halving.step()
         assert other.param_groups[0]["lr"] == 0.5 and pickle.dumps(halving.state_dict())
-        atoll.lr_by_progress(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 100)
-    assert "ReduceLROnPlateau counts this process's steps" in caplog.text
+        assert not atoll.lr_by_progress(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 100)
+    assert "counts this process's steps" not in caplog.text
+
+
+@pytest.mark.heavy
+@pytest.mark.filterwarnings("ignore")
+def test_deepspeeds_own_schedule_follows_the_run(syncer: ScriptedSyncer) -> None:
+    from deepspeed.runtime.lr_schedules import WarmupDecayLR
+
+    _, optimizer, learner = attached(syncer)
+    schedule = WarmupDecayLR(optimizer, 100, warmup_max_lr=1.0, warmup_num_steps=20)
+    with learner:
+        assert atoll.lr_by_progress(schedule, 100)
+        syncer.say(merged=600, budget=1000, done=0.6)
+        steps_until(learner, lambda: learner.progress >= 0.6)
+        schedule.step()
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(0.5, abs=0.02)
 
 
 @pytest.mark.parametrize("num_steps", [-1, math.inf])

@@ -81,6 +81,15 @@ def test_settings_for_learners_are_served(tmp_path: Path) -> None:
     assert settings_from(tables_of(settings)) == settings
 
 
+def test_only_trusted_sites_get_the_key_for_checksums(tmp_path: Path) -> None:
+    keys = []
+    with serving(tmp_path, settings_of(M=1), new=True) as service:
+        for role in (Role.TRUSTED, Role.LEARNER):
+            with closing(Http(service.address.port, role=role, name="a")) as http:
+                keys.append(http.ask("GET", f"{ROOT}/settings").plain.get("checksum_key"))
+    assert keys[0] and keys[1] is None
+
+
 def test_whole_round_works_with_tls(tmp_path: Path) -> None:
     made = make_certificate("test", ["localhost", "127.0.0.1"])
     certificate, key = tmp_path / "c.pem", tmp_path / "k.pem"
