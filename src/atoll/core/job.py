@@ -192,10 +192,10 @@ def assign(job: Job, run: RunRules) -> Assignment:
     accumulation = job.accumulation // division
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     # A loop that does all the work anyway may as well keep its own order.
-    takes_part = batch in ("own_length", "marked", "shortened") or not job.ends_itself
+    is_part = batch in ("own_length", "marked", "shortened") and job.data.num_batches > 0
     if batch == "sliced":
         reading = "sliced"
-    elif takes_part and job.data.order == "indexed" and job.data.num_rows and job.data.num_batches:
+    elif job.data.order == "indexed" and job.data.num_rows and (is_part or not job.ends_itself):
         reading = "leased"
     elif job.data.order == "stream":
         reading = "interleaved"

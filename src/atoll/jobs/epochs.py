@@ -30,7 +30,7 @@ class Epochs:
         self._num_epochs = job.epochs or assignment.steps / max(1, steps)
         # With `--steps`, a loop may need more epochs than its script has.
         is_own = job.ends_itself or learner.terms.has_length or learner.terms.has_own_data
-        self._may_follow = assignment.reading == "leased" and not is_own
+        self._may_follow = assignment.reading == "leased" and steps > 0 and not is_own
         self._end = 1
         """The epoch of the run at which the site's present one ends."""
         self._num_batches = self._length = 0

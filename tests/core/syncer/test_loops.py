@@ -188,10 +188,10 @@ def test_short_run_ends_without_a_site_that_never_comes() -> None:
         (loop(digest=""), {"data": "alike"}, 16),
         (loop(digest="other"), {"data": "same"}, 16),
         (PLAN, {"data": "unlike"}, 32),
-        (loop(least_rows=32), {}, 32),
+        (loop(least_rows=32), {"allow_duplicate_work": True}, 32),
     ],
 )
-def test_only_the_same_data_is_sliced(other: Plan, run: dict[str, str], rows: int) -> None:
+def test_only_the_same_data_is_sliced(other: Plan, run: dict[str, Any], rows: int) -> None:
     scripts = Scripts(1, 1, **run)
     scripts.plans["b"] = other
     scripts.run.go(10)

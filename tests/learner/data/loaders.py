@@ -111,7 +111,8 @@ class Endless(DataLoader[Any]):
         return len(vars(self)["batch_sampler"].sampler)
 
     def __iter__(self) -> Any:
-        self._endless = self._endless or super().__iter__()
+        if self._endless is None:
+            self._endless = super().__iter__()
         return (next(self._endless) for _ in range(len(self)))
 
 

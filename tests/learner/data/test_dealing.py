@@ -215,8 +215,8 @@ def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
 def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
     """As after the step at which it joins, and the whole one that follows."""
     found = training_draws()
-    loader = found and found.loader
-    job = job_of(loader, ends_itself=True) if loader else Job(ends_itself=True)
+    loader = None if found is None else found.loader
+    job = Job(ends_itself=True) if loader is None else job_of(loader, ends_itself=True)
     dealer = Process(RunProgress(part=part, seat=seat), seat).dealer(job)
     dealer.follow([model], loader)
     dealer.stepped()
@@ -238,7 +238,7 @@ def test_slices_add_up_to_each_row_once_in_every_later_epoch(kind: str) -> None:
         epochs.append(list(loader))
     assert [len(batch) for batch in epochs[0]] == [2] * 101
     counts = Counter(row for epoch in epochs for batch in epoch for row in batch)
-    assert counts.keys() == {*ROWS} and counts.total() == len(ROWS) + 1, "the short batch overlaps"
+    assert counts.keys() == {*ROWS} and counts.total() == len(ROWS) + 2, "the short batch overlaps"
 
 
 def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:

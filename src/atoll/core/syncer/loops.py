@@ -51,7 +51,7 @@ PREFETCHED_STEPS = 12
 """After a change, these aren't timed: a loader has prefetched batches with the old slice."""
 CLEAR_GAIN = 1.1
 """New slices have to make the slowest loop this many times as fast."""
-PAUSE_STEPS = 6
+PAUSE_STEPS = 10
 """They also have to gain more than a pause of so many steps could explain. A loop pauses between
 two epochs, and the steps that were timed may include such a pause at only one site."""
 FIRST_STEPS = 12
@@ -180,7 +180,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         if not is_timed:
             return
         num_steps = min(member.step - member.timed_step for member in members)
-        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps)
+        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
         if _longest_s(loops.slices, costs_s) < gain * _longest_s(slices, costs_s):
             return
     before = [loops.slice_of(member.name) for member in members]

@@ -177,8 +177,9 @@ class Members:
         if twin is None or self.run.allow_duplicate_work or state.phase in (FINISHING, ENDED):
             return
         newer = max(member, twin, key=lambda each: each.incarnation)
-        is_early = not state.tally.compared and state.progress <= state.length.total(self.run) / 2
-        is_start = newer.name in state.length.founders and (is_early or not state.spent)
+        length = state.length.total(self.run)
+        is_early = not (state.tally.compared or 0 < length < 2 * state.progress)
+        is_start = is_early and newer.name in state.length.founders
         self._stop(state.trusted() if is_start else [newer], check.same_batches(member, twin))
 
     def _stop(self, members: list[Member], reason: Reason) -> None:

@@ -566,7 +566,7 @@ class SyncerState:
 
     def _find_seat(self, name: str) -> None:
         """A site keeps its seat, unless another has got it meanwhile."""
-        others = {*self.roster.members, *self.missing} - {name}
+        others = {*(other.name for other in self.roster.everybody()), *self.missing} - {name}
         taken = {self.sites[other].seat for other in sorted(others) if other in self.sites}
         if self.sites[name].seat in taken:
             self.sites[name].seat = min({*range(len(taken) + 1)} - taken)
