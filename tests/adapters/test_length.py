@@ -37,7 +37,6 @@ def test_split_without_a_seed_is_the_same_everywhere_and_a_missing_row_stops_the
     assert stopped.returncode == 2, stopped.stdout
     assert all(text in stopped.stdout for text in ("4,800", "4,799", "--data own")), stopped.stdout
     assert num_rows_of(sites) < reef.NUM_ROWS / 2
-    sites.call("-m", "atoll", "down", "reef", "--discard")
 
     done = sites.up("with_trainer.py --sample 3200", TWO)
     assert done.returncode == 0, done.stdout

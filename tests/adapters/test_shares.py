@@ -41,7 +41,7 @@ def test_sites_with_the_same_batches_are_stopped(tmp_path: Path) -> None:
         stopped = sites.up("counting_steps.py --no_loader --max_steps {length:300}", TWO)
     assert stopped.returncode == 2, stopped.stdout
     assert "ann and bob train on the same batches" in " ".join(stopped.stdout.split())
-    assert num_rows_of(sites) < reef.NUM_ROWS / 2
+    assert num_rows_of(sites) < reef.NUM_ROWS / 2 and "Traceback" not in stopped.stdout
 
 
 @heavy

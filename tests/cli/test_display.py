@@ -139,6 +139,9 @@ def test_sites_with_the_same_data_share_a_line() -> None:
     site = {"data": "#x", "steps": 50.0, "counted": 30.0, "passes": 0.5, "share": 0.6}
     seen = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
     assert data_seen({"seen": seen, "by_shares": True}) == [
-        "the model has seen 60 steps of the data of a, b (as many rows as 1.0 passes), 60% of its training",
+        (
+            "the model has seen 60 steps of the data of a, b (as many rows as 1.0 passes), "
+            "60% of its training"
+        ),
         "the model has seen 40 steps of the data of c, 40% of its training",
     ]

@@ -146,6 +146,8 @@ class SiteChanges:
             order = "the sites share out the loader's batches"
         elif reading == "interleaved":
             order = "the sites take turns with the stream's rows, from where the run is"
+        elif plan.job.data.order == "unknown":
+            order = "the script chooses its rows by itself"
         else:
             order = "each site reads all of its rows, in an order of its own"
         return f"{order}. The script's seed is replaced"

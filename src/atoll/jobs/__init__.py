@@ -8,7 +8,8 @@
     dealing.py         and gives this site its share of the batches
     epochs.py          ends a trainer's epoch with the run's
     streams.py         the same for a stream
-    inputs.py          what the model has really received
+    inputs.py          what the model has really received,
+    division_check.py  and whether that is a divided batch
     library.py         checks that a library still has the names that an adapter needs
 
 Nothing here guesses. `core/job.py` has the two types, and the function between them.

@@ -21,7 +21,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain, count, islice
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -123,8 +123,7 @@ class Dealer:
         hand = self._hands[draws.loader]
         if hand.rows is not None:
             return self._leased(hand, first)
-        is_sliced = self._assignment.reading == "sliced" and draws.loader is self._main
-        return self._sliced(hand, first) if is_sliced else hand.own_pass(first)
+        return self._sliced(hand, first) if hand.is_sliced else hand.own_pass(first)
 
     # ------------------------------------------------------------ the readings
 
@@ -159,9 +158,8 @@ class Dealer:
         learner, job, length = self._learner, self._job, length_of(loader)
         batch_rows = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
         self._num_adopted[length] += 1
-        rows = None
-        is_leased = self._assignment.reading == "leased" and loader is self._main
-        if is_leased and length_of(loader.dataset) == job.data.num_rows:
+        rows, reading = None, self._assignment.reading if loader is self._main else "own"
+        if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
             reserve = reserve_for(loader, math.ceil(batch_rows), self._assignment.accumulation)
             rows = learner.shared_rows(job.data.num_rows, reserve)
         sampler, rank = own_sampler(loader), self._rank_seed or 0
@@ -173,6 +171,7 @@ class Dealer:
             start=seat * length // learner.terms.protocol.M % max(1, length),
             rows=rows if rows is not None and rows.num_ahead else None,
             batch_rows=batch_rows,
+            is_sliced=reading == "sliced",
         )
 
     def _seed_of_rank(self, sampler: Any) -> int:
@@ -188,41 +187,40 @@ class Dealer:
         return alike.index(firsts[1])
 
 
+@dataclass
 class _Hand:
-    """What a site draws from one loader. Its own passes begin at batch `start`, so that sites also
-    differ if the sampler doesn't shuffle.
-    """
+    """What a site draws from one loader."""
 
-    def __init__(
-        self,
-        sampler: Any,
-        common: Passes,
-        own: Passes,
-        start: int,
-        rows: SharedRows | None,
-        batch_rows: float,
-    ) -> None:
-        self.sampler, self.common, self.rows = sampler, common, rows
-        self._own, self._start, self._batch_rows = own, start, batch_rows
+    sampler: Any
+    common: Passes
+    own: Passes
+    start: int
+    """The batch at which its own passes begin, so that sites also differ without a shuffle."""
+    rows: SharedRows | None
+    """None unless it reads leases."""
+    batch_rows: float
+    is_sliced: bool
+    turn: int = 0
+
+    def __post_init__(self) -> None:
         self._own_turns = count()
-        self.turn = 0
         self.leased = self._read_leases()
         """Goes on from one epoch to the next."""
 
     def own_pass(self, first: int = 0) -> Iterator[Any]:
         """The next pass in this site's own order, without its `first` batches."""
-        turn, start = next(self._own_turns), self._start
-        whole = chain(self._own.between(turn, start, math.inf), self._own.between(turn, 0, start))
+        turn, start = next(self._own_turns), self.start
+        whole = chain(self.own.between(turn, start, math.inf), self.own.between(turn, 0, start))
         return islice(whole, first, None)
 
     def _read_leases(self) -> Iterator[Any]:
         assert self.rows is not None
         own: Iterator[Any] = iter(())
         while True:
-            places = self.rows.take_lease(math.ceil(self._batch_rows))
+            places = self.rows.take_lease(math.ceil(self.batch_rows))
             if places:
                 self.turn, first = divmod(places.start, self.rows.num_rows)
-                ends = (math.ceil(row / self._batch_rows) for row in (first, first + len(places)))
+                ends = (math.ceil(row / self.batch_rows) for row in (first, first + len(places)))
                 yield from self.common.between(self.turn, *ends)
                 continue
             batches = list(islice(own, 1)) or list(islice(own := self.own_pass(), 1))

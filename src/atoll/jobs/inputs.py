@@ -68,10 +68,8 @@ class Inputs:
         shapes, self._step = self._step, []
         self._num_steps += 1
         rows = self._replicas * sum(shape[0] for shape in shapes)
-        received = self.received
-        received = received._replace(rows=received.rows + rows)
-        if self._num_steps == 1:
-            received = received._replace(first_rows=rows)
+        before = self.received
+        received = before._replace(rows=before.rows + rows, first_rows=before.first_rows or rows)
         self._send_whole_samples(salt)
         for checksums in self._scalars.take():
             number, salt = self._pending.pop(0)

@@ -7,7 +7,6 @@ So there are two moments, `assign` and `join`.
 from __future__ import annotations
 
 import json
-import logging
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,23 +16,23 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from torch import Size, Tensor, nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from atoll.core.changes import TURN_OFF
-from atoll.core.job import Assignment, Job, assign
-from atoll.core.marks import Marks, division_of, for_loop, for_trainer
+from atoll.core.job import WHOLE, Assignment, Job, assign
+from atoll.core.marks import UNMARKED, Marks, division_of, for_loop, for_trainer
 from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
 from atoll.jobs.dealing import Dealer
+from atoll.jobs.division_check import DivisionCheck
 from atoll.jobs.draws import is_stream, num_prefetched
 from atoll.jobs.final_model import install_final_model, tell_loop_has_ended
 from atoll.jobs.forwards import Forwards, num_tokens
 from atoll.jobs.inputs import Inputs
 from atoll.jobs.library import Library
 from atoll.jobs.loaders import inner_loader
-from atoll.jobs.streams import Seat, divide_stream
+from atoll.jobs.streams import Seat, divide_stream, seat_of
 from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import short_traceback
@@ -47,23 +46,10 @@ TOO_LARGE_STEPS = 3
 """One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
 NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
 NO_CLIPPING = 1e18
-MARGIN_STEPS = 4
-"""The run's news is at most a few steps old."""
-UNSLICED_STEPS = 8
-"""After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
-NOT_SLICED = (
-    "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
-    f"rows that its loader draws. {TURN_OFF}"
-)
 LENGTH_TWICE = (
     "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
     "Write the number without a mark"
 )
-WRONG_MARK = (
-    "{batch:N} has become %d, but that is neither the size of this training's batches nor their "
-    "number in a step. So the batch may not be divided: move the mark to one of those"
-)
-log = logging.getLogger("atoll.learner")
 
 
 class Site:
@@ -95,7 +81,7 @@ class Site:
         self._library = library
         self._terms: RunTerms | None = None
         """None until the site has a job."""
-        self._guesses, self._marks = "", Marks()
+        self._guesses, self._marks = "", UNMARKED
         self._pause: ExitStack | None = None
         self._finds_loader = False
         """Whether the dealer finds the training loader by itself."""
@@ -168,7 +154,7 @@ class Site:
         self.learner.hooks.append(self._dealer)
         self._seats: list[Seat] = []
         self._pause, self._is_over = None, False
-        self._first_size, self._num_unsliced = (0, 0), 0
+        self._division = DivisionCheck(self._plan.job, self._marks)
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         return self.learner
 
@@ -197,13 +183,7 @@ class Site:
         return seat.rows_of(batches)
 
     def _take_seat(self, batch_rows: int, num_ahead: int) -> Seat:
-        run, terms, assignment = self.learner.heard, self.learner.terms, self._plan.assignment
-        num_seats = 1 if terms.has_own_data else terms.protocol.M
-        # An earlier run, or one machine's checkpoint, may have read the first rows.
-        num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
-        num_ahead += MARGIN_STEPS * assignment.accumulation
-        margin = num_ahead * batch_rows * (num_seats + len(run.added_at))
-        seat = Seat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
+        seat = seat_of(self.learner, self._plan.assignment, batch_rows, num_ahead)
         if self._num_steps:  # a new loader for another epoch
             seat.skip = 0
         self._seats.append(seat)
@@ -252,9 +232,9 @@ class Site:
         seat = self._seats[-1] if self._seats else None
         # Sites in different passes over the data may well have the same batches.
         shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
-        if shapes and not self._first_size[0]:
-            self._check_mark(shapes)
-        self._check_slices(shapes)
+        # With `share`, slices begin at once, so there is no whole step to compare with.
+        is_sliced = self._finds_loader and self.learner.heard.part != WHOLE
+        self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self.learner.received = self._inputs.received._replace(stream_row=seat.row if seat else 0)
 
     def _counted_tokens(self) -> int:
@@ -279,29 +259,6 @@ class Site:
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0
         if self._num_too_large == TOO_LARGE_STEPS:
             raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
-
-    def _check_mark(self, shapes: list[Size]) -> None:
-        """Say so if the marked number can't be found in what the model has received."""
-        job, rows = self._plan.job, [shape[0] for shape in shapes]
-        numbers = {*rows, len(rows), sum(rows), job.data.batch_size, job.accumulation}
-        numbers |= {job.data.batch_size * job.accumulation}
-        numbers |= {number * job.replicas for number in numbers}
-        if self._marks.division > 1 and self._marks.batch not in numbers:
-            log.warning(WRONG_MARK, self._marks.batch)
-
-    def _check_slices(self, shapes: list[Size]) -> None:
-        """Say so if the model's inputs haven't become smaller. Their first dimension may be the
-        time, and their size may vary with padding, so look at both.
-        """
-        size = sum(shape[0] for shape in shapes), sum(shape.numel() for shape in shapes)
-        if not self._first_size[0]:
-            self._first_size = size
-        is_due = self._finds_loader and self._num_steps > 2 + self._dealer.num_prefetched
-        is_whole = size[0] >= self._first_size[0] > 0 and size[1] >= self._first_size[1]
-        is_wrong = is_due and is_whole and self.learner.heard.part.size < 1
-        self._num_unsliced = self._num_unsliced + 1 if is_wrong else 0
-        if self._num_unsliced == UNSLICED_STEPS + self._dealer.num_prefetched:
-            log.warning(NOT_SLICED)
 
     def _misfit(self, how: str) -> JoinError:
         if self._library is not None:

@@ -24,9 +24,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from atoll.core.job import Assignment
 from atoll.core.messages import RunProgress
 from atoll.core.syncer.seats import MOST_ADDED
 from atoll.jobs.loaders import inner_loader
+from atoll.learner import Learner
 
 MOST_SKIPPED = 10**6
 """Skipping more rows would take minutes or hours."""
@@ -34,6 +36,8 @@ RESHUFFLED = (
     "the run has read %d rows of the stream, and skipping them would take long. This site shuffles "
     "the stream anew instead, so it may repeat its share of those rows"
 )
+MARGIN_STEPS = 4
+"""The run's news is at most a few steps old."""
 NEVER = 2**62
 log = logging.getLogger("atoll.learner")
 
@@ -92,6 +96,17 @@ class Seat:
                 turn, skip = turn + skip // length, skip % length
             else:
                 turn, skip, num_turns = turn + 1, 0, num_turns + 1
+
+
+def seat_of(learner: Learner, assignment: Assignment, batch_rows: int, num_ahead: int) -> Seat:
+    """For a stream of which a batch takes so many rows, and whose reader is some batches ahead."""
+    run, terms = learner.heard, learner.terms
+    num_seats = 1 if terms.has_own_data else terms.protocol.M
+    # An earlier run, or one machine's checkpoint, may have read the first batches.
+    num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
+    num_ahead += MARGIN_STEPS * assignment.accumulation
+    margin = num_ahead * batch_rows * (num_seats + len(run.added_at))
+    return Seat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
 
 
 class OwnRowsFirst(IterableDataset[Any]):

@@ -125,6 +125,12 @@ class LaunchCore:
         return self.status.get("phase") == ENDED or self.state_of(SYNCER).phase == "over"
 
     @property
+    def was_stopped(self) -> bool:
+        """Whether the syncer has stopped this command's sites at the run's start."""
+        has_failed = any(self.state_of(name).phase == "failed" for name in self.started)
+        return has_failed and bool(self.status.get("stopped_why"))
+
+    @property
     def has_remote_parts(self) -> bool:
         """Whether anything runs on another machine."""
         return any(part.table.on != HERE for part in self.parts.values())
@@ -179,6 +185,8 @@ class LaunchCore:
         answered = [name for name, part in self.parts.items() if part.table.on in seen.states]
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(seen, SYNCER in answered)]
+        if self.was_stopped:
+            return [Fail("", f"the run is stopped: {under_up(self.status['stopped_why'])}")]
         if self.stage == "sites":
             return [*actions, *self._await_sites(seen.now_s, answered)]
         return [*actions, *self._follow(before, answered)]

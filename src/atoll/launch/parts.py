@@ -132,7 +132,7 @@ def bare_parts(
             env[WAIT_FOR_OPTIMIZER] = "1"
         command, marks = divided("" if table is syncer else table.command, run.protocol.M)
         if marks != UNMARKED:
-            env[MARKS] = marks.to_text()
+            command, env[MARKS] = shlex.join(shlex.split(command)), marks.to_text()
         atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
         table = replace(
             table,

@@ -121,8 +121,14 @@ class Launch:
                 except Exception:
                     yield from self._take_back()
                     raise
-            if not self.wanted.detaches:
-                yield from self._follow()
+            try:
+                if not self.wanted.detaches:
+                    yield from self._follow()
+            except EngineError:
+                if self.core.was_stopped:
+                    with self.folder.locked():
+                        yield from self._take_back()
+                raise
 
     def _doing(self, what: str) -> Progress:
         self.progress.doing = what
@@ -347,7 +353,7 @@ class Launch:
             self.say("run", f"can be viewed {how}")
 
     def _take_back(self) -> Iterator[Progress]:
-        """Stop what this call has started. Remove a new run too, if it has merged nothing."""
+        """Stop what this call has started. Remove a new run too, if it has hardly begun."""
         started = [self.core.parts[name] for name in self.core.started]
         if started:
             yield self._doing("stopping what was started")
@@ -369,7 +375,9 @@ class Launch:
         has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
         done += [attempt(stop, part) for part in started if part.is_syncer]
         # Otherwise the next `up` would begin with an untrained model.
-        has_model = has_merged or self.wanted.earlier_model is not None
+        has_model = (
+            has_merged and not self.core.was_stopped
+        ) or self.wanted.earlier_model is not None
         if self.core.is_new and self.folder.invite.exists():
             if not has_model and all(done):
                 done = [attempt(self._remove, part) for part in self._prepared]

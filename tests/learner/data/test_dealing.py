@@ -249,7 +249,7 @@ def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
     next(epoch)
     dealer = followed(model, BatchSlice(0, 0.5))
     assert len(next(iter(loader_of(batch_size=8)))) == 4, "a new loader for each epoch"
-    assert len(next(iter(held_out))) == 8
+    assert len(next(iter(training))) == 4 and len(next(iter(held_out))) == 8
     with torch.no_grad():
         assert len(next(iter(training))) == 8
     shard = iter(loader_of(rows=range(500, 600), batch_size=8))

@@ -167,7 +167,7 @@ class Members:
             self._reject(said, reason)
             return True
         self._tell_refused(name, said.process, said.incarnation, reason)
-        self._stop(state.trusted(), reason)
+        self._stop_run(reason)
         return True
 
     def check_batches(self, member: Member) -> None:
@@ -179,15 +179,21 @@ class Members:
         newer = max(member, twin, key=lambda each: each.incarnation)
         length = state.length.total(self.run)
         is_early = not (state.tally.compared or 0 < length < 2 * state.progress)
-        is_start = is_early and newer.name in state.length.founders
-        self._stop(state.trusted() if is_start else [newer], check.same_batches(member, twin))
+        if is_early and newer.name in state.length.founders:
+            self._stop_run(check.same_batches(member, twin))
+        else:
+            self._stop(newer, check.same_batches(member, twin))
 
-    def _stop(self, members: list[Member], reason: Reason) -> None:
-        """End these lives, for a mistake that only the user can mend."""
-        for member in members:
-            self.state.stop(member, reason)
-            self._tell_refused(member.name, member.process, member.incarnation, reason)
-            self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
+    def _stop_run(self, reason: Reason) -> None:
+        self.state.stopped_why = reason.sentence
+        for member in self.state.trusted():
+            self._stop(member, reason)
+
+    def _stop(self, member: Member, reason: Reason) -> None:
+        """End a life, for a mistake that only the user can mend."""
+        self.state.stop(member, reason)
+        self._tell_refused(member.name, member.process, member.incarnation, reason)
+        self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
 
     def _plans_beside(self, name: str) -> dict[str, Plan]:
         """Those of the other trusted sites that haven't stopped training, or are about to begin."""

@@ -292,6 +292,8 @@ class SyncerState:
     """For each learner, a process that has seen a newer copy of the run (see `members.py`)."""
     stopped: dict[str, Reason] = field(default_factory=dict)
     """Processes that were stopped for their data, in case they haven't heard that."""
+    stopped_why: str = ""
+    """Why all sites were stopped at the run's start, until one joins again."""
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
@@ -518,6 +520,7 @@ class SyncerState:
             remember(self.replaced, _key(name, process), incarnation)
             return
         self.from_newer_copy.pop(name, None)
+        self.stopped_why = ""
         is_new = name not in self.processes
         before = self.processes.get(name, process)
         if before != process:

@@ -27,6 +27,8 @@ class CoreStatus(TypedDict, total=False):
     phase: str
     why: str
     """Why the run is ending."""
+    stopped_why: str
+    """Why all sites were stopped at its start."""
     waiting: str
     pause: str
     remark: str
@@ -102,7 +104,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "epoch": state.epoch,
         "phase": state.phase,
         "why": state.why,
-        "waiting": waiting,
+        "stopped_why": state.stopped_why,
+        "waiting": state.stopped_why or waiting,
         "pause": pause,
         "remark": remark,
         "is_deserted": bool(state.processes) and state.is_deserted(),
