@@ -69,6 +69,8 @@ def test_rate_of_a_loop_follows_its_marks(marks: Marks, factor: float) -> None:
     for name in "abcd":
         run.tell(Standing(name, "p", "l", 1, plan=plan, training=FINE_TUNE))
     assert run.news["d"].run.scaling.rate_factor == factor
+    if marks in (Marks(4, 1), Marks(is_shortened=True)):
+        assert run.steps == (400 if marks.is_shortened else 100), "as in the user's command"
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.job import WHOLE, BatchRule
+from atoll.core.job import MARKED, WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
 from atoll.core.received import NOTHING, Received
@@ -80,7 +80,7 @@ class SiteChanges:
             size = job.data.batch_size
             rows = len(self.run.part.of(range(size), job.least_rows))
             return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF})"
-        if assignment.batch in ("marked", "shortened"):
+        if assignment.batch in MARKED:
             marked = f"a mark in the command has divided it by {assignment.division}"
             return marked if assignment.division > 1 else "as in the command"
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)

@@ -46,6 +46,7 @@ BatchRule = Literal[
 ]
 """The first three make a batch smaller, and with `shortened`, a mark has divided a loop's length.
 The others are reasons for leaving the batch whole."""
+MARKED: tuple[BatchRule, ...] = ("marked", "shortened")
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,16 +193,20 @@ def assign(job: Job, run: RunRules) -> Assignment:
     accumulation = job.accumulation // division
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     # A loop that does all the work anyway may as well keep its own order.
-    is_part = batch in ("own_length", "marked", "shortened") and job.data.num_batches > 0
+    is_part = batch in ("own_length", *MARKED) and job.data.num_batches > 0
     if batch == "sliced":
         reading = "sliced"
     elif job.data.order == "indexed" and job.data.num_rows and (is_part or not job.ends_itself):
         reading = "leased"
     elif job.data.order == "stream":
         reading = "interleaved"
-    steps = job.steps_with(accumulation) * (marked if job.steps and not job.ends_itself else 1)
-    # Without a size, steps count alike. That would be wrong for one whose accumulation is divided.
-    batch_size = job.data.batch_size or int(job.accumulation > 1)
+    steps = job.steps_with(accumulation)
+    if job.ends_itself and batch in MARKED:  # the job is only this site's part
+        steps *= run.num_sites
+    elif job.steps:
+        steps *= marked
+    # Without a size, steps count alike. That would be wrong for one whose batch is divided.
+    batch_size = job.data.batch_size or int(job.accumulation * marked > 1)
     return Assignment(
         accumulation=accumulation,
         division=division * marked,

@@ -21,6 +21,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import chain, count, islice
 from typing import Any, cast
@@ -38,6 +39,8 @@ from atoll.jobs.loaders import inner_loader, length_of
 from atoll.jobs.passes import Passes
 from atoll.learner import Learner
 from atoll.learner.data import SharedRows, reserve_for
+
+PREFETCHED_STEPS = 2
 
 
 class Dealer:
@@ -64,6 +67,7 @@ class Dealer:
         self.epochs = Epochs(learner, job, assignment)
         self.turn = 0
         """The pass of the latest lease."""
+        self._changes = ExitStack()
         hook.install()
         hook.dealers[:] = [self]
 
@@ -101,6 +105,7 @@ class Dealer:
     def remove(self) -> None:
         """The script may use its loader again."""
         hook.dealers[:] = [dealer for dealer in hook.dealers if dealer is not self]
+        self._changes.close()
 
     # ------------------------------------------------------------ for the hook
 
@@ -160,6 +165,7 @@ class Dealer:
         self._num_adopted[length] += 1
         rows, reading = None, self._assignment.reading if loader is self._main else "own"
         if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
+            self._limit_prefetching(loader)
             reserve = reserve_for(loader, math.ceil(batch_rows), self._assignment.accumulation)
             rows = learner.shared_rows(job.data.num_rows, reserve)
         sampler, rank = own_sampler(loader), self._rank_seed or 0
@@ -173,6 +179,18 @@ class Dealer:
             batch_rows=batch_rows,
             is_sliced=reading == "sliced",
         )
+
+    def _limit_prefetching(self, loader: DataLoader[Any]) -> None:
+        """A prefetched batch is leased, and nobody reads it if the run ends first. axolotl draws
+        256 ahead, which may be a whole epoch.
+        """
+        own = loader.prefetch_factor
+        if own is not None:
+            needed = math.ceil(
+                PREFETCHED_STEPS * self._assignment.accumulation / loader.num_workers
+            )
+            loader.prefetch_factor = min(own, max(2, needed))  # torch's default is 2
+            self._changes.callback(setattr, loader, "prefetch_factor", own)
 
     def _seed_of_rank(self, sampler: Any) -> int:
         """A site's processes need the same seed if the sampler gives each its own part. But some

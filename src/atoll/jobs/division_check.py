@@ -37,11 +37,12 @@ class DivisionCheck:
         if not shapes:
             return
         # The first dimension may be the time, and the size may vary with padding, so use both.
-        rows, size = [shape[0] for shape in shapes], sum(shape.numel() for shape in shapes)
+        # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
+        rows, size = [shape[0] for shape in shapes], max(shape.numel() for shape in shapes)
         if self._first_size is None:
-            self._first_size = sum(rows), size
+            self._first_size = max(rows), size
             self._check_mark(rows)
-        is_whole = sum(rows) >= self._first_size[0] and size >= self._first_size[1]
+        is_whole = max(rows) >= self._first_size[0] and size >= self._first_size[1]
         self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
         if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
             log.warning(NOT_SLICED)

@@ -141,6 +141,15 @@ def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -
     assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
 
 
+def test_workers_only_prefetch_two_steps_of_leased_batches() -> None:
+    loader = loader_of(batch_size=4, num_workers=1, prefetch_factor=256)
+    dealer = Process(RunProgress(lease_items=16), 0).dealer(Job(job_of(loader_of()).data, 8, 10))
+    dealer.share(loader)
+    assert loader.prefetch_factor == 8
+    dealer.remove()
+    assert loader.prefetch_factor == 256
+
+
 def test_script_keeps_its_random_numbers_and_gets_its_loader_back() -> None:
     loader = loader_of(batch_size=4)
     dealer = Process(RunProgress(seat=1), 1).dealer(job_of(loader))

@@ -17,8 +17,8 @@ from atoll.jobs.division_check import DivisionCheck
 )
 def test_slices(later: tuple[int, int], warns: bool, caplog: pytest.LogCaptureFixture) -> None:
     check = DivisionCheck(Job(), UNMARKED)
-    for shape in [(8, 8)] * 9 + [later] * 30:
-        check.stepped([Size(shape)], is_sliced=True, num_prefetched=8)
+    for shapes in [[Size((8, 8))]] * 9 + [[Size(later)] * 3] * 30:  # it accumulates more later
+        check.stepped(shapes, is_sliced=True, num_prefetched=8)
     assert caplog.text.count("still receives whole batches") == warns
 
 

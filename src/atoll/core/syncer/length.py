@@ -37,7 +37,7 @@ from typing import Literal
 
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
-from atoll.core.job import WHOLE, BatchSlice, Job
+from atoll.core.job import MARKED, WHOLE, BatchSlice, Job
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET, RunSettings
@@ -197,6 +197,8 @@ class Length:
     def worth_of(self, name: str, plan: Plan | None, run: RunSettings) -> float:
         """How much a site's step counts. Its loop may only do a part of each step."""
         size = self.size_of(plan.assignment.step_size if plan else 0)
+        if plan is not None and plan.assignment.batch in MARKED:
+            return size
         return self.kind(run).share_of(name) * size
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:

@@ -31,6 +31,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import total
+from atoll.core.job import MARKED
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -102,8 +103,8 @@ def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
     if state.first_training in ("", NEW_MODEL) or state.is_new_model:
         return False
-    rules = [member.plan.assignment.batch for member in state.trusted() if member.plan]
-    if not (state.length.kind(run).divides_work or "marked" in rules or "shortened" in rules):
+    rules = {member.plan.assignment.batch for member in state.trusted() if member.plan}
+    if rules.isdisjoint(MARKED) and not state.length.kind(run).divides_work:
         return False
     # A site that has loaded other weights has been given the run's.
     return all(member.training in (FINE_TUNE, NEW_MODEL) for member in state.trusted())
