@@ -79,6 +79,13 @@ def kill_processes(command_line: bytes, folder: Path = RUN) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
+def script_with_loader(num_steps: int) -> str:
+    """`train.py` with a loop that ends, and whose batches can be sliced."""
+    loader = f"loader = torch.utils.data.DataLoader(torch.randn({16 * num_steps}, 8), 16)"
+    loop = f"{loader}\nfor step, rows in enumerate(loader):"
+    return Path("train.py").read_text().replace("while True:\n    rows = torch.randn(16, 8)", loop)
+
+
 def error_of_model() -> float:
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8))
     model.load_state_dict(load_file("reef-model/model.safetensors"))
@@ -89,8 +96,7 @@ def error_of_model() -> float:
 def test_first_example_of_the_docs_trains_a_model(capsys: pytest.CaptureFixture[str]) -> None:
     first = next(each for each in blocks("sh") if each.page.name == "up.md")
     up, down = (shlex.split(line)[1:] for line in first.text.splitlines())
-    script = Path("train.py").read_text().replace("while True", "for _ in range(300)")
-    Path("train.py").write_text(script)
+    Path("train.py").write_text(script_with_loader(300))
     assert command(*up) == 0
     assert not processes_of(RUN.absolute())
     assert "nothing was trained" not in capsys.readouterr().out
@@ -430,9 +436,8 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
 def test_site_that_is_too_small_does_not_keep_the_other_from_saving_the_model(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    loop = "loader = torch.utils.data.DataLoader(range(500))\nfor step in loader"
+    script = script_with_loader(500)
     fails = "    if step == 3 and os.environ['ATOLL_NAME'] == 'here-2': raise MemoryError\n"
-    script = Path("train.py").read_text().replace("while True", loop)
     Path("train.py").write_text(f"{script}{fails}torch.save(model.state_dict(), 'last.pt')")
     up = ("up", "--name", "reef", "--site", "here", "--site", "here")
     assert command(*up, "--", "python", "train.py") == 0

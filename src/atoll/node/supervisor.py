@@ -267,7 +267,7 @@ class Supervisor:
             elif took_s > remind_s:
                 remind_s *= 2
                 text = "the command hasn't joined the run after %.0f s: %s"
-                log.warning(text, took_s, self._job.why_not_joining(attempt))
+                log.info(text, took_s, self._job.why_not_joining(attempt))
         attempt.status = process.poll()
 
 
