@@ -79,5 +79,5 @@ def test_one_machines_checkpoint_leaves_only_the_rest_to_train(
         done = sites.up(f"{script} --resume {checkpoint}", TWO)
     assert done.returncode == 0, done.stdout
     assert "the last 120 of the run's 300" in done.stdout
-    assert 0.6 < rate_factors(sites.steps(TWO), 0.65, 0.85, skipped=0.6) < 1.3
+    assert 0.85 < rate_factors(sites.steps(TWO), 0.65, 0.85, skipped=0.6) < 1.85
     assert num_rows_of(sites) == pytest.approx(0.4 * reef.NUM_ROWS, rel=0.15)

@@ -37,4 +37,4 @@ def test_rename(tmp_path: Path, package: str, name: str, command: str) -> None:
         return
     assert "renamed in" in "".join(log.read_text() for log in tmp_path.glob(".atoll/**/logs/*"))
     check_rows(sites.steps(TWO), reef.NUM_ROWS, reef.BATCH_SIZE * reef.ACCUMULATION)
-    assert 0.7 < rate_factors(sites.steps(TWO), 0.7, 0.9) < 1.3
+    assert 1 < rate_factors(sites.steps(TWO), 0.7, 0.9) < 1.85

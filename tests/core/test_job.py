@@ -70,7 +70,12 @@ def test_every_reason_for_a_whole_batch_has_words() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ceiling", "said"), [(1.0, "up to 0.2 in place of 0.1"), (0.15, "capped at 0.15")]
+    ("ceiling", "said"),
+    [
+        (1.0, "so up to 0.2 in place of 0.1"),
+        (0.15, "but only up to 0.15 in place of 0.1"),
+        (0.05, "peak of 0.1 is too high to raise"),
+    ],
 )
 def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
     ceiling: float, said: str

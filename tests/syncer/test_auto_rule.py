@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL
+from atoll.core.scaling import FINE_TUNE, NEW_GAME, NEW_MODEL, REWARDS
 from atoll.syncer.settings import settings_from
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import OuterSettings
@@ -28,6 +28,18 @@ def test_only_the_start_chooses(
     merging = settings.merging(layout_of(numel), varied)
     assert (merging.settings.rule, merging.settings.outer) == (rule, OuterSettings(1, momentum))
     assert merging.is_new == (not varied)
+
+
+@pytest.mark.parametrize(
+    ("training", "num_sites", "momentum"),
+    [(FINE_TUNE, 1, 0), (FINE_TUNE, 2, 0), (FINE_TUNE, 3, 0.3), (REWARDS, 2, 0.3)],
+)
+def test_two_sites_whose_rate_is_scaled_have_no_momentum(
+    training: str, num_sites: int, momentum: float
+) -> None:
+    settings = settings_from(RUN | {"protocol": {"M": num_sites}})
+    merging = settings.merging(layout_of(10**6), ("norm.weight",), training)
+    assert merging.settings.outer == OuterSettings(1, momentum)
 
 
 def test_new_model_with_several_optimizers_gets_the_mean() -> None:

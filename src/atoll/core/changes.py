@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.job import MARKED, WHOLE, BatchRule
+from atoll.core.job import LEAST_ROWS, MARKED, WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
 from atoll.core.received import NOTHING, Received
@@ -27,6 +27,10 @@ from atoll.core.syncer.causes import enumerated
 
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
+SMALL_SLICES = (
+    "Layers such as BatchNorm only see the slice: with 8 rows, a model has lost up to a fifth of "
+    "its gain"
+)
 NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
 TO_CORRECT = "Correct this with `atoll up --job KEY=VALUE`, or under [job] in a run file"
 FIXED_PARTS: Mapping[BatchRule, str] = {
@@ -79,7 +83,8 @@ class SiteChanges:
         if self.run.part != WHOLE:
             size = job.data.batch_size
             rows = len(self.run.part.of(range(size), job.least_rows))
-            return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF})"
+            cost = f". {SMALL_SLICES}" if job.least_rows > LEAST_ROWS else ""
+            return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF}){cost}"
         if assignment.batch in MARKED:
             marked = f"a mark in the command has divided it by {assignment.division}"
             return marked if assignment.division > 1 else "as in the command"
@@ -120,12 +125,13 @@ class SiteChanges:
             return "as in the config"
         text = f"{factor:g} times the config's"
         peak = scaled_rate(own, factor, plan.remarks.rate_ceiling or math.inf)
-        if peak < own * factor:
-            text += f", capped at {peak:.3g} (the config's peak is {own:.3g})"
+        if peak == own < own * factor:
+            text += f" while the schedule is low. Its peak of {own:.3g} is too high to raise"
         elif own:
-            text += f", so up to {peak:.3g} in place of {own:.3g}"
+            word = "but only" if peak < own * factor else "so"
+            text += f", {word} up to {peak:.3g} in place of {own:.3g}"
         if power > 1 and plan.job.optimizer == "adam":
-            text += f", and Adam's beta1 to the power {power:g}"
+            text += f". Adam's beta1 is raised to the power {power:g}"
         return f"{text}. The trainer's logs show the config's rate"
 
     def _model(self) -> str:

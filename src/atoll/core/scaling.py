@@ -15,6 +15,7 @@ NOT_NEW = (FINE_TUNE, UNCHECKED, REWARDS)
 NO_LIMIT = 1e18
 RATE = "learning_rate"
 """The figure in which a loop reports its schedule's rate."""
+OUTER_MOMENTUM = 0.3
 
 
 class Scaling(NamedTuple):
@@ -25,6 +26,13 @@ class Scaling(NamedTuple):
     """Adam's beta1 is raised to this power."""
     rate_limit: float = NO_LIMIT
     """Its schedule's rate counts as at most this (`syncer/loops.py`)."""
+
+
+def outer_momentum(num_sites: int) -> float:
+    """That of a fine-tune. It lengthens every merge, also if the rate is already as high as the
+    model tolerates. So it only helps out where the factor alone would have to exceed 2.
+    """
+    return OUTER_MOMENTUM if num_sites > 2 else 0.0
 
 
 def scaled_rate(rate: float, factor: float, ceiling: float) -> float:

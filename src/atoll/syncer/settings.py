@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
-from atoll.core.scaling import NEW_GAME, NOT_NEW
+from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
 from atoll.core.settings import (
     INTERNAL,
     JobSettings,
@@ -204,6 +204,8 @@ class SyncerSettings:
             rule, what = "mean", "the model is new, but has several optimizers, as a GAN does"
         values = asdict(self.merge.outer)
         given = {name: value for name, value in values.items() if name not in self.auto_keys}
+        if training == FINE_TUNE and not is_new:
+            given.setdefault("momentum", outer_momentum(self.protocol.M))
         merge = _with_outer(replace(self.merge, rule=rule), given, self.protocol)
         return Merging(merge, f"{what} ({evidence})", is_new)
 

@@ -74,7 +74,7 @@ def test_slices_follow_the_speeds_and_add_up_to_one_machines_rows(
     scripts = Scripts(4, pace_s)
     scripts.run.go(100)
     assert (scripts.rows_of("a"), scripts.rows_of("b")) == rows
-    assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx((1, 1), abs=0.11)
+    assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx((1.41, 1), abs=0.11)
     assert scripts.finish() > speed
     assert scripts.num_rows == pytest.approx(32 * NUM_STEPS, rel=0.03)
     status = scripts.run.syncer.status()

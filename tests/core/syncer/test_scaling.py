@@ -51,10 +51,10 @@ def factor(run: Run) -> float:
     ("paces_s", "expected"),
     [
         ((1,), 1.0),
-        ((1, 1), 1.4),
+        ((1, 1), 2.0),
         ((1, 1, 1, 1), 2.8),
         ((0.5, 4, 4, 4), 1.3),
-        ((1, 10), 1.0),
+        ((1, 10), 1.2),
     ],
 )
 def test_factor_follows_the_effective_number_of_sites(
@@ -73,7 +73,7 @@ def test_sites_know_the_factor_before_their_first_step() -> None:
 def test_site_with_a_much_larger_batch_does_most_of_the_work() -> None:
     run, loops = started(1, 1)
     loops.batches["a"] = 800
-    assert factor(run.go(20)) == 1.0
+    assert factor(run.go(20)) == 1.2
 
 
 def test_factor_follows_a_site_that_dies_and_returns_but_not_one_that_evaluates() -> None:
@@ -144,11 +144,12 @@ def test_new_model_stays_unscaled_when_all_sites_resume_from_checkpoints() -> No
     assert factor(run.go(40)) == 1.0 and run["a"].step
 
 
-def test_restarted_syncer_keeps_the_factor() -> None:
-    run, _ = started(1, 1, 1, 1)
+@pytest.mark.parametrize(("num_sites", "expected"), [(2, 2.0), (4, 2.8)])
+def test_restarted_syncer_keeps_the_factor(num_sites: int, expected: float) -> None:
+    run, _ = started(*[1] * num_sites)
     run.go(20).world.syncer.kill()
     run.go(5).world.syncer.start()
-    assert factor(run.go(20)) == 2.8
+    assert factor(run.go(20)) == expected
 
 
 @pytest.mark.parametrize(("paces_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])

@@ -4,10 +4,11 @@ The run averages the work of M sites, each of which has 1/b of the config's batc
 b/M of the config's steps, and the model would only move b/M as far. And a smaller batch is noisier,
 which asks for a lower rate. Every site therefore multiplies its learning rate by
 
-    factor = max(1, 0.7 * M) / sqrt(b),    M = 1 / sum(share ** 2)
+    factor = max(1, (1 - outer momentum) * M) / sqrt(b),    M = 1 / sum(share ** 2)
 
-and raises Adam's beta1 to the power M/b, so that it spans the same part of the run. A site's share
-is its part of the trusted sites' tokens, which makes M the *effective* number of sites:
+and raises Adam's beta1 to the power M/b, so that it spans the same part of the run. The outer
+momentum carries the model the rest of the way. A site's share is its part of the trusted sites'
+tokens, which makes M the *effective* number of sites. With a momentum of 0.3:
 
     tokens per second      M     b = 1   b = 4
     1, 1, 1, 1             4.0   2.8     1.4
@@ -40,8 +41,6 @@ from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
 
-FACTOR_PER_SITE = 0.7
-"""1 minus a fine-tune's outer momentum, which carries the model the rest of the way."""
 MOST_SITES = 8
 """More sites don't raise the factor further, because nothing larger has been measured."""
 NOTICEABLE = 1.1
@@ -71,10 +70,10 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
     """What a site applies. `state.rate_factor` is the factor for whole batches."""
     factor, division = state.rate_factor, _division(state, member)
-    assignment = (member.plan or Plan()).assignment
+    assignment, per_site = (member.plan or Plan()).assignment, 1 - state.outer_momentum
     if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
-        factor = min(factor, max(1.0, FACTOR_PER_SITE * division))  # it takes all of the steps
-    num_sites = factor / FACTOR_PER_SITE if factor > 1 else 1.0
+        factor = min(factor, max(1.0, per_site * division))  # it takes all of the steps
+    num_sites = factor / per_site if factor > 1 else 1.0
     if state.is_scaled and run.rate_factor == "auto":
         is_sgd = member.plan is not None and member.plan.job.optimizer == "sgd"
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
@@ -96,7 +95,7 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
     if not state.is_scaled:
         return 1.0
     num_sites = min(MOST_SITES, _effective_sites(state, settings, run))
-    return max(1.0, round(FACTOR_PER_SITE * num_sites, 1))
+    return max(1.0, round((1 - state.outer_momentum) * num_sites, 1))
 
 
 def _is_scaled(state: SyncerState, run: RunSettings) -> bool:

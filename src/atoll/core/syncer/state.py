@@ -38,6 +38,7 @@ from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
 from atoll.core.plans import Plan, difference
 from atoll.core.reasons import ENDED, Reason
+from atoll.core.scaling import OUTER_MOMENTUM, outer_momentum
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
     UsualStep,
@@ -347,6 +348,8 @@ class SyncerState:
     first_training: str = ""
     """What the first trusted site said about its training. Later sites may have loaded a checkpoint
     of this run, and can't tell that the model was new. This and the rest are for `scaling.py`."""
+    outer_momentum: float = OUTER_MOMENTUM
+    """The run's, if it is a fine-tune."""
     is_scaled: bool = False
     rate_factor: float = 1.0
     scaled_s: float = 0.0
@@ -537,7 +540,7 @@ class SyncerState:
         if "guest" in fields:
             self.sites.pop(name, None)  # the name may have been a trusted site's
         else:
-            self._note_trusted_site(member, is_new)
+            self._note_trusted_site(member, is_new, settings.M)
         if is_new:
             member.came_s = self.new_site_s = self.now_s
             replaceable = [missing for missing in self.missing if self.may_replace(name, missing)]
@@ -554,9 +557,9 @@ class SyncerState:
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 
-    def _note_trusted_site(self, member: Member, is_new: bool) -> None:
+    def _note_trusted_site(self, member: Member, is_new: bool, M: int) -> None:
         if not self.sites:
-            self.first_training = member.training
+            self.first_training, self.outer_momentum = member.training, outer_momentum(M)
         site = self.sites.get(member.name) or TrustedSite(signs=Signs(joined_at=self.spent))
         plan = member.plan or Plan()
         if member.plan is not None or self.phase != ENDED:  # or it only fetches the final model
