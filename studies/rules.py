@@ -3,7 +3,7 @@
     python studies/rules.py [--only PATTERN] [--write]
 
 A model is trained with each rule that no other study covers, and without it. All take about
-fifteen minutes on one core. The one for beta1 needs the extra `hf`, and Debian's `wordnet-base`.
+half an hour on one core. Those with MiniLM need the extra `hf`, and Debian's `wordnet-base`.
 """
 
 from __future__ import annotations
@@ -99,6 +99,14 @@ def fine_tuned(seed: int, has_rule: bool) -> Result:
         return result_of(Trainers(task, 4, 1, seed))
 
 
+def at_two_sites(rate: float, seed: int, has_rule: bool) -> Result:
+    """MiniLM with a divided batch. Without the rule, the run has the momentum of more sites."""
+    task = Encoder()
+    task.rate_peak, task.budget_steps = rate, 96
+    with patch("atoll.core.scaling.MOST_SITES_WITHOUT_MOMENTUM", 2 if has_rule else 0):
+        return result_of(Trainers(task, 2, 8, seed))
+
+
 RULES: dict[str, Callable[[int, bool], Result]] = {
     "long work is scaled down": with_syncer_away,
     "long work is scaled down, with a momentum of 0.9": partial(
@@ -108,6 +116,8 @@ RULES: dict[str, Callable[[int, bool], Result]] = {
     "a site is left behind": with_thin_link,
     "the schedule follows the run": with_whole_batches,
     "beta1 is lowered": fine_tuned,
+    "two sites have no momentum, at the best rate": partial(at_two_sites, 4e-4),
+    "two sites have no momentum, at a quarter of that rate": partial(at_two_sites, 1e-4),
 }
 
 

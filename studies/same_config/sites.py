@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from atoll.core import events as ev
-from atoll.core.job import Data, Job
-from atoll.core.marks import division_of
+from atoll.core.job import Data, Job, RunRules, assign
+from atoll.core.marks import divided, division_of
 from atoll.core.plans import Plan
 from atoll.core.scaling import RATE
 from atoll.learner.scaled_steps import rate_of, with_optimizers
@@ -38,6 +38,14 @@ class SameData(Sites):
         step_s = self.slowness[learner] * self.whole_step_s * num_rows / self.task.batch_size
         node.island = replace(node.island, step_s=step_s)
         self.sites[learner].loop.batch_size = num_rows
+
+    def count_step(self, learner: str, num_rows: int, num_steps: int) -> None:
+        """For a loop that ends by itself, after so many steps."""
+        node = self.world.learners[learner]
+        self.num_rows += num_rows
+        if node.step + 1 == num_steps:
+            self.world.clock.after(0.0, node.leave)
+            self.world.clock.after(0.0, lambda: self.world.syncer.tell(ev.Finished()))
 
 
 class Trainers(SameData):
@@ -96,8 +104,31 @@ class Loops(SameData):
         site.loop.unread = torch.tensor(rows)
         site.figures = site.loop.step((node.step + 0.5) / num_steps)
         site.figures[RATE] = rate_of(site.loop.optimizers[0])
-        self.num_rows += len(rows)
-        if node.step + 1 == num_steps:
-            self.world.clock.after(0.0, node.leave)
-            self.world.clock.after(0.0, lambda: self.world.syncer.tell(ev.Finished()))
+        self.count_step(learner, len(rows), num_steps)
         return len(rows)
+
+
+class MarkedLoops(SameData):
+    """Each site runs a loop whose command has a `mark` on its batch or on its length."""
+
+    def __init__(self, task: Task, num_sites: int, seed: int, mark: str):
+        numbers = {"batch": task.batch_size, "length": task.budget_steps}
+        words = [f"{{{kind}:{n}}}" if kind == mark else str(n) for kind, n in numbers.items()]
+        command, marks = divided(" ".join(words), num_sites)
+        self.batch_rows, self.num_steps = map(int, command.split())
+        self.rules = RunRules(num_sites, marks=marks)
+        super().__init__(task, num_sites, seed, LINK)
+
+    def plan(self, learner: str) -> Plan:
+        job = Job(Data(self.batch_rows, digest="same"), steps=self.num_steps, ends_itself=True)
+        plan = Plan(job, assign(job, self.rules))
+        return with_optimizers(plan, self.sites[learner].loop.optimizers, math.inf)
+
+    def step(self, learner: str) -> int:
+        node, site = self.world.learners[learner], self.sites[learner]
+        if node.step >= self.num_steps:  # it is leaving
+            return 1
+        self.set_batch(learner, self.batch_rows)
+        site.figures = site.loop.step((node.step + 0.5) / self.num_steps)
+        self.count_step(learner, self.batch_rows, self.num_steps)
+        return self.batch_rows

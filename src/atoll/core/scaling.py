@@ -16,6 +16,9 @@ NO_LIMIT = 1e18
 RATE = "learning_rate"
 """The figure in which a loop reports its schedule's rate."""
 OUTER_MOMENTUM = 0.3
+MOST_SITES_WITHOUT_MOMENTUM = 2
+"""Momentum lengthens every merge, also if the rate is already as high as the model tolerates. Two
+sites need no help, because their factor is at most 2 (docs/decisions/recipe.md)."""
 
 
 class Scaling(NamedTuple):
@@ -29,10 +32,8 @@ class Scaling(NamedTuple):
 
 
 def outer_momentum(num_sites: int) -> float:
-    """That of a fine-tune. It lengthens every merge, also if the rate is already as high as the
-    model tolerates. So it only helps out where the factor alone would have to exceed 2.
-    """
-    return OUTER_MOMENTUM if num_sites > 2 else 0.0
+    """That of a fine-tune that begins with so many sites."""
+    return OUTER_MOMENTUM if num_sites > MOST_SITES_WITHOUT_MOMENTUM else 0.0
 
 
 def scaled_rate(rate: float, factor: float, ceiling: float) -> float:

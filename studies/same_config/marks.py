@@ -1,0 +1,49 @@
+"""What marks do to a loop's time and to its model. Prints the table in the docs.
+
+    python studies/same_config/marks.py [--write]
+
+The tasks and the figures are those of `slices.py`. It takes five minutes, and needs the same.
+"""
+
+from __future__ import annotations
+
+import sys
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import torch
+
+from common import parser_of, write_results
+from same_config.sites import MarkedLoops, SameData
+from same_config.slices import BatchNorm, Head, Maker, measured
+
+
+def marked(num_sites: int, mark: str, slowness: float) -> Maker:
+    """The last site is `slowness` times slower."""
+
+    def make(task: Any, seed: int) -> SameData:
+        sites = MarkedLoops(task, num_sites, seed, mark)
+        sites.slowness[sites.names[-1]] = slowness
+        return sites
+
+    return make
+
+
+def main() -> None:
+    arguments = parser_of(__doc__).parse_args()
+    torch.set_num_threads(1)
+    results = {}
+    for name, task in {"head": Head(), "BatchNorm": BatchNorm()}.items():
+        for mark, num_sites, slowness in product(("batch", "length"), (2, 4), (1, 2)):
+            label = f"{name}, {mark}, {num_sites} sites, speeds of {slowness}:1"
+            results[label] = measured(task, marked(num_sites, mark, slowness))
+            print(label, results[label], flush=True)
+    if arguments.write:
+        write_results("same_config_marks", results)
+
+
+if __name__ == "__main__":
+    main()
