@@ -42,6 +42,7 @@ def test_other_braces_are_the_commands_own(word: str) -> None:
         ("{batch:3}", "can't be divided among 2"),
         ("{length:1}", "can't be divided among 2"),
         ("{batch:2} {batch:4}", "several marks"),
+        ("--steps 500 --log_every {length:50} warmup={length:9}", "only on --log_every"),
         *((wrong, "isn't a mark") for wrong in ("{batch}", "{batch=4}", "{batch: 4}", "{batch:0}")),
         *((wrong, "isn't a mark") for wrong in ("{length:1.5}", "{lenght:9}", "{steps:100}")),
     ],

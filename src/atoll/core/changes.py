@@ -32,7 +32,7 @@ SMALL_SLICES = (
     "its gain"
 )
 NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
-TO_CORRECT = "Correct this with `atoll up --job KEY=VALUE`, or under [job] in a run file"
+TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 FIXED_PARTS: Mapping[BatchRule, str] = {
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
     "shortened": "each site runs its own, shorter loop",
@@ -152,7 +152,7 @@ class SiteChanges:
             order = "the sites share out the loader's batches"
         elif reading == "interleaved":
             order = "the sites take turns with the stream's rows, from where the run is"
-        elif plan.job.data.order == "unknown":
+        elif plan.job.data.order in ("unknown", "begun_stream"):
             order = "the script chooses its rows by itself"
         else:
             order = "each site reads all of its rows, in an order of its own"

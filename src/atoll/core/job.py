@@ -59,9 +59,10 @@ class Data:
     """The batches that one process reads in an epoch."""
     num_rows: int = 0
     """The size of the data set."""
-    order: Literal["unknown", "indexed", "stream"] = "unknown"
+    order: Literal["unknown", "indexed", "stream", "begun_stream"] = "unknown"
     """`indexed` if a sampler chooses the rows of each batch, so that the run can deal its batches.
-    A `stream` can only be read row after row."""
+    A `stream` can only be read row after row. If a loop is already reading it, it is a
+    `begun_stream`, which can't be divided."""
     digest: str = ""
     """Of the size and a few rows. Empty for a stream, and for rows that Atoll can't read."""
     is_stable: bool = True
@@ -247,7 +248,7 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
         return "turned_off"
     if job.training == "reinforcement":
         return "reinforcement"
-    if job.data.order in ("unknown", "stream"):
+    if job.data.order != "indexed":
         return "no_loader"
     return "sliced" if job.data.batch_size >= 2 * job.least_rows else "too_small"
 

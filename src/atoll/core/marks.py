@@ -8,7 +8,7 @@
     --steps {length:500} --warmup {length:50}     --steps 125 --warmup 13
     --batch {batch:2} --steps {length:500}        --batch 1 --steps 250
 
-The customary names of options below only word Atoll's suggestions. They decide nothing.
+The customary names of options below only word Atoll's suggestions and its errors.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ BATCH = re.compile(r".*accum.*|(global_|train_|per_device_train_|total_)?batch(_
 STEPS = re.compile(r"((max|num|n|total|train|training)_)*(steps|iters|iterations)(_per_epoch)?")
 EPOCHS = re.compile(r"((max|num|n|total|train|training)_)*epochs")
 SCHEDULE = re.compile(r".*(warmup|decay|cooldown)_(steps|iters|epochs)|eval_interval")
+INTERVAL = re.compile(r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint|every|interval).*")
 
 
 class Marks(NamedTuple):
@@ -88,12 +89,24 @@ def marks_in(command: str) -> list[tuple[str, int]]:
     return found
 
 
+def _check_length_is_marked(command: str) -> None:
+    """A loop whose only marks are on intervals would do all of its work at every site."""
+    before = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
+    if before and all(INTERVAL.fullmatch(word) for word in before):
+        raise SettingsError(
+            f"{{length:N}} is only on {before[0]}, so the loop wouldn't get shorter: mark its "
+            "number of steps or epochs too"
+        )
+
+
 def divided(command: str, num_sites: int) -> tuple[str, Marks]:
     """The command as each of so many sites runs it. Raises SettingsError."""
     found = marks_in(command)
     batch = dict(found).get("batch", 0)
     division = division_of(batch, num_sites) if batch else 1
     is_shortened = False
+    if division < num_sites:
+        _check_length_is_marked(command)
     for kind, number in found:
         new = number // division if kind == "batch" else ceil_div(number * division, num_sites)
         if new == number and (division == 1 < num_sites) and (kind == "batch" or number == 1):

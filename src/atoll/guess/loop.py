@@ -38,8 +38,11 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     """Raises LookupError if the corrections name a loader that the loop doesn't read."""
     check_names()
     script, draws = read_loop(), training_draws(corrections.rows)
-    data = Data()  # also for a stream, whose order can't be changed once it is being read
-    if draws is not None and not is_stream(draws.loader):
+    if draws is None:
+        data = Data()
+    elif is_stream(draws.loader):
+        data = Data(order="begun_stream")
+    else:
         data = replace(data_of(draws.loader), batch_size=draws.batch_rows)
     accumulation = corrections.accumulation or _accumulation()
     num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)

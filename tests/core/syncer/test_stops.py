@@ -36,6 +36,13 @@ def test_loops_that_save_no_time_are_stopped_with_the_words_to_add(job: Job) -> 
     assert one == other and "no time would be saved" in one and ". Write this. " in one
 
 
+def test_site_that_has_had_a_head_start_is_stopped_too() -> None:
+    run = Run()
+    run.join("a", NO_LOADER)
+    run.train("a").join("b", NO_LOADER)
+    assert run.news["a"].refused and run.news["b"].refused
+
+
 @pytest.mark.parametrize(
     ("other", "rules", "run"),
     [
@@ -49,6 +56,14 @@ def test_loops_that_save_no_time_are_stopped_with_the_words_to_add(job: Job) -> 
 )
 def test_these_go_on(other: Job, rules: dict[str, Any], run: dict[str, Any]) -> None:
     assert not refusals(SINGLE_ROWS, other, RunRules(2, **rules), **run)
+
+
+@pytest.mark.parametrize("marks", [Marks(), Marks(2, 1), Marks(is_shortened=True)])
+def test_loop_over_a_stream_needs_data_of_its_own_whatever_its_marks(marks: Marks) -> None:
+    job, rules = with_data(NO_LOADER, order="begun_stream"), RunRules(2, marks=marks)
+    one, other = refusals(job, job, rules)
+    assert one == other and "can't divide a stream" in one
+    assert not refusals(job, job, rules, data="own")
 
 
 def test_reinforcement_learning_and_commands_that_name_other_data_go_on() -> None:

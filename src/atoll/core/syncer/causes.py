@@ -128,7 +128,7 @@ def causes_of(
         LOSSY: lossy,
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
         UNMERGED: {name: share for name, share in unmerged.items() if name not in explained},
-        MISSING: missing,
+        MISSING: {} if state.stopped_why else missing,  # then the run itself has sent them away
     }
     causes = [(code, sites_by_cause[code]) for code in CAUSES if sites_by_cause[code]]
     troubles: dict[str, str] = {}  # each site's most important cause

@@ -25,8 +25,9 @@ MOST_SAMPLES = 64
 """A site's samples become rarer and rarer, so no run has more."""
 SAME_BATCHES = (
     "{} and {} train on the same batches, in an order that Atoll can't change. Give each site its "
-    "own files or its own seed: {{site}} in the command becomes the site's name. To go on "
-    "regardless, set allow_duplicate_work = true under [run], and restart the syncer"
+    "own files, or its own seed if it shuffles: {{site}} in the command becomes the site's name, "
+    "and a site can add words, as in --site 'here --seed 2'. To go on regardless, set "
+    "allow_duplicate_work = true under [run], and restart the syncer"
 )
 
 

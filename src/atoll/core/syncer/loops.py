@@ -14,7 +14,8 @@ are once a loop has ended, because that loop has done its part of every step. Si
 data keep their whole batches.
 
 **If no time can be saved**, because a batch can't be sliced and the command has no marks, the sites
-are stopped when the second one joins. Only then is it known that they have the same data.
+are stopped when the second one joins. Only then is it known that they have the same data. Marks don't
+help a loop that reads a stream: each site would read its beginning.
 
 **Unlike data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
 So loops of different lengths over different data are stopped too. If their speeds differ instead,
@@ -34,7 +35,7 @@ from collections.abc import Mapping, Sequence
 from atoll.core.arithmetic import total
 from atoll.core.changes import WHY_WHOLE
 from atoll.core.events import NEVER
-from atoll.core.job import BatchSlice
+from atoll.core.job import MARKED, BatchSlice
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
@@ -65,6 +66,12 @@ MARK = "Start the loop with `atoll run`, and mark its batch or its length"
 SAVES_NO_TIME = (
     "no time would be saved: each site would do all of the work, because {}. {}. To go on "
     "regardless, set allow_duplicate_work = true under [run], and restart the syncer"
+)
+SAME_STREAM = (
+    "the sites would read the same rows, because Atoll can't divide a stream that a loop has begun "
+    "to read. Give the loader to `atoll.attach` in the script. Or give each site its own part of "
+    "the stream, mark the script's steps as in {length:2000}, and set data = \"own\" under [run], "
+    "and restart the syncer"
 )
 UNEVEN = 1.25
 """If one loop is this many times as long as another, the run would drop a tenth of their work."""
@@ -110,16 +117,24 @@ def why_not_beside(
             continue
         ours, theirs = plan.job.data, other.job.data
         is_own = run.data_rule == "own" or ours.differs_from(theirs) or ours.key != theirs.key
-        whole = [each for each in (plan, other) if each.assignment.batch in UNDIVIDED]
-        if whole and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
-            why = WHY_WHOLE[whole[0].assignment.batch].format(job=whole[0].job)
-            return Reason(
-                "saves_no_time", SAVES_NO_TIME.format(why, whole[0].remarks.advice or MARK)
-            )
+        reason = _why_duplicate(plan) or _why_duplicate(other)
+        if reason and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
+            return reason
         lengths = other.job.steps, plan.job.steps
         if is_own and run.likeness != "alike" and max(lengths) > UNEVEN * min(lengths) > 0:
             return Reason("uneven", UNEVEN_LOOPS.format(other_name, name, *lengths, total(lengths)))
     return None
+
+
+def _why_duplicate(plan: Plan) -> Reason | None:
+    """Why this loop would repeat the work of another with the same data."""
+    batch = plan.assignment.batch
+    if plan.job.data.order == "begun_stream" and batch in (*UNDIVIDED, *MARKED):
+        return Reason("same_stream", SAME_STREAM)
+    if batch not in UNDIVIDED:
+        return None
+    why = WHY_WHOLE[batch].format(job=plan.job)
+    return Reason("saves_no_time", SAVES_NO_TIME.format(why, plan.remarks.advice or MARK))
 
 
 def dropped_work(state: SyncerState, run: RunSettings) -> str:

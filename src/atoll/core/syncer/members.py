@@ -177,8 +177,7 @@ class Members:
         if twin is None or self.run.allow_duplicate_work or state.phase in (FINISHING, ENDED):
             return
         newer = max(member, twin, key=lambda each: each.incarnation)
-        length = state.length.total(self.run)
-        is_early = not (state.tally.compared or 0 < length < 2 * state.progress)
+        is_early = self._is_in_first_half() and not state.tally.compared
         if is_early and newer.name in state.length.founders:
             self._stop_run(check.same_batches(member, twin))
         else:
@@ -221,7 +220,11 @@ class Members:
             return False
         # The run keeps half of its length for that long (`shares.keeps_half`).
         is_waiting = state.phase == INITIAL or state.now_s < length.founded_s + self.run.max_away_s
-        return is_waiting and state.progress <= length.total(self.run) / 2
+        return is_waiting and self._is_in_first_half()
+
+    def _is_in_first_half(self) -> bool:
+        """Also if the run's length is unknown."""
+        return not 0 < self.state.length.total(self.run) < 2 * self.state.progress
 
     def _set_by_plan(self, name: str, plan: Plan | None) -> dict[str, str]:
         """The fields of a record that say what a trusted site's job decides for the run."""
