@@ -190,9 +190,12 @@ def test_schedule_follows_the_run_and_not_the_sites_steps(
     assert rates[0] > 0.9e-3 and rates[-1] == pytest.approx(0.25e-3, rel=0.1)
 
 
-def test_loss_in_memory_that_a_cuda_graph_reuses_is_added_up() -> None:
+def test_loss_in_memory_that_a_cuda_graph_reuses_is_added_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from atoll.integrations.transformers import AtollCallback
 
+    monkeypatch.setattr(atoll.Site, "begin_batch", lambda *_: None)  # it hasn't joined
     callback, output = AtollCallback(), torch.zeros(())
     for loss in (1.0, 2.0):
         callback._training_step(output.fill_, loss)

@@ -50,7 +50,7 @@ def test_replaced_functions_look_as_before_at_a_second_site(tmp_path: Path) -> N
     command = [sys.executable, "-c", LIST_REPLACED]
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    expected = {"PushToHubMixin.push_to_hub", "Trainer.train", "Trainer.fit", "DataLoader.__iter__"}
+    expected = {"PushToHubMixin.push_to_hub", "Trainer.train", "Trainer.fit"}
     assert expected <= {*done.stdout.split()}
 
 

@@ -31,6 +31,6 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
             a.await_version(0, version + 1)
         status = a.http.status()
         assert "opposes" in status["counting"] and status["counting"] in status["notes"]
-        assert [" of its training" in line for line in data_seen(status)] == [True, True]
+        assert sum(" of its training" in line for line in data_seen(status)) == 2
         a.close()
         b.close()

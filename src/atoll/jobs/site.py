@@ -165,6 +165,8 @@ class Site:
         makes a new loader for an epoch, call it again. The loader keeps its length, but stops
         early if the run's `epoch` is over.
         """
+        if not isinstance(loader, DataLoader):  # such as a list of batches, which `data_of` takes
+            return  # type: ignore[unreachable]
         inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
         if is_stream(loader):
             batch_rows = (loader.batch_size or 1) * max(1, self._plan.job.replicas)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
 from threading import Barrier
@@ -22,31 +24,37 @@ from syncer.client import operators_invite, serving, settings_of
 ROWS: Any = list(range(400))
 
 
+def train(invite: Any, both: Barrier, name: str, num_steps: int) -> tuple[list[int], int]:
+    """The rows that a site has read, and how many it says were repeated."""
+    loader, seen = DataLoader(ROWS, 4, shuffle=True), []
+    site = atoll.Site(invite, name, SOON)
+    site.assign(atoll.Job(atoll.data_of(loader), epochs=1))
+    with site.join(tiny()) as learner:
+        site.share(loader)
+        both.wait()
+        for _, batch in zip(range(num_steps), chain(*repeat(loader, 2)), strict=False):
+            seen += batch.tolist()
+            time.sleep(1 / num_steps)
+            learner.step(tokens=4)
+        num_repeated = learner.repeated_items  # only if the machine is very busy
+        both.wait()  # a site that leaves gives back what isn't merged
+    assert sorted(torch.cat([*loader]).tolist()) == ROWS
+    return seen, num_repeated
+
+
 @pytest.mark.slow
 def test_sites_of_different_speeds_read_different_rows(tmp_path: Path) -> None:
-    """By themselves, they would read about 45 rows twice."""
-    both = Barrier(2, timeout=60)
-
-    def train(name: str, num_steps: int) -> list[int]:
-        loader, seen = DataLoader(ROWS, 4, shuffle=True), []
-        site = atoll.Site(invite, name, SOON)
-        site.assign(atoll.Job(atoll.data_of(loader), epochs=1))
-        with site.join(tiny()) as learner:
-            site.share(loader)
-            both.wait()
-            for _, batch in zip(range(num_steps), chain(*repeat(loader, 2)), strict=False):
-                seen += batch.tolist()
-                time.sleep(1 / num_steps)
-                learner.step(tokens=4)
-            repeated.append(learner.repeated_items)  # only if the machine is very busy
-            both.wait()  # a site that leaves gives back what isn't merged
-        assert sorted(torch.cat([*loader]).tolist()) == ROWS
-        return seen
-
-    repeated: list[int] = []
-    with serving(tmp_path, settings_of(M=2), new=True) as service, ThreadPoolExecutor() as pool:
-        invite = operators_invite(service.address.port)
-        counts = Counter(chain(*pool.map(train, ("ann", "bob"), (45, 25))))
+    """By themselves, they would read about 45 rows twice. A process only deals for one site."""
+    processes = multiprocessing.get_context("spawn")
+    with (
+        serving(tmp_path, settings_of(M=2), new=True) as service,
+        processes.Manager() as manager,
+        ProcessPoolExecutor(2, processes) as pool,
+    ):
+        invite, both = operators_invite(service.address.port), manager.Barrier(2, timeout=120)
+        results = pool.map(partial(train, invite, both), ("ann", "bob"), (45, 25))
+        seen, repeated = zip(*results, strict=True)
+    counts = Counter(chain(*seen))
     assert counts.total() == 280
     assert counts.total() - len(counts) <= sum(repeated) < 140
 

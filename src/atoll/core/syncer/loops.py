@@ -70,7 +70,7 @@ SAVES_NO_TIME = (
 SAME_STREAM = (
     "the sites would read the same rows, because Atoll can't divide a stream that a loop has begun "
     "to read. Give the loader to `atoll.attach` in the script. Or give each site its own part of "
-    "the stream, mark the script's steps as in {length:2000}, and set data = \"own\" under [run], "
+    'the stream, mark the script\'s steps as in {length:2000}, and set data = "own" under [run], '
     "and restart the syncer"
 )
 UNEVEN = 1.25
