@@ -14,8 +14,8 @@ are once a loop has ended, because that loop has done its part of every step. Si
 data keep their whole batches.
 
 **If no time can be saved**, because a batch can't be sliced and the command has no marks, the sites
-are stopped when the second one joins. Only then is it known that they have the same data. Marks don't
-help a loop that reads a stream: each site would read its beginning.
+are stopped when the second one joins. Only then is it known that they have the same data. Marks
+don't help a loop that reads a stream: each site would read its beginning.
 
 **Unlike data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
 So loops of different lengths over different data are stopped too. If their speeds differ instead,
