@@ -28,8 +28,8 @@ from atoll.core.syncer.causes import enumerated
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
 SMALL_SLICES = (
-    "Layers such as BatchNorm only see the slice: with 8 rows, a model has lost up to a fifth of "
-    "its gain"
+    "Layers such as BatchNorm only see the slice: with 8 rows, a model has lost up to a quarter "
+    "of its gain"
 )
 NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
