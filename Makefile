@@ -135,7 +135,7 @@ test-all: $(EXTRAS_STAMP) setup-oldest
 # Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
-	$(PYTEST) -m heavy tests/engines $(PYTEST_FLAGS)
+	$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
 	@PYTHONPATH=tests $(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))

@@ -31,7 +31,7 @@ def _with_drafts(names: str) -> str:
 IN_STORE = (
     r"(run-id|run\.invite)",
     r"(log|snap)/[0-9]{12}",
-    r"doc/(status|history|model-files|run-file)/[0-9]{12}",
+    r"doc/(status|history|model-files|run-file|placement)/[0-9]{12}",
     r"f/[0-9]+/[0-9]{8}-[0-9]+-[0-9]+\.(step|all)\.(spare|folded|rounded)?[0-9]+",
     r"(in|to)/[^/]+/[A-Za-z0-9_-]*\.[0-9a-f]+\.[0-9]{8,12}",
     r"up/[^/]+/[A-Za-z0-9_-]*\.(contributions|initial)-[^/]+\.[0-9]{4,}",
@@ -41,6 +41,7 @@ IN_STORE = (
 IN_MODEL_COPY = (r"([0-9]+\.safetensors|new)", _with_drafts(r"shard\.json"))
 _OF_LEARNERS = (
     r"learners/[^/]+/(run\.invite|revoked|metrics\.jsonl|[^/]+\.over)",
+    "learners/[^/]+/" + _with_drafts(r"heard\.json"),
     *_below(r"learners/[^/]+/[^/]+\.[0-9]+\.model", IN_MODEL_COPY),
 )
 IN_PART = (
@@ -49,22 +50,35 @@ IN_PART = (
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
-IN_RUN_FOLDER = (
-    _with_drafts(r"run\.toml|report\.json|page\.html|published\.jsonl"),
+OF_ONE_ID = (
+    _with_drafts(r"run\.toml|report\.json"),
     "keys/" + _with_drafts(r"secret|tunnel|server\.pem|server\.key"),
     r"tapes/[^/]+/[0-9]{8}\.tape",
-    "up/" + _with_drafts(r"places\.json|experiment\.json|has-run|was-fetched|earlier-model"),
+    r"learners/[^/]+/run\.invite",
+    "up/" + _with_drafts("has-run|was-fetched"),
+    *_below("state/[^/]+", IN_STORE),
+)
+"""What is no longer valid in a run's folder once the run has got a new ID."""
+IN_RUN_FOLDER = (
+    *OF_ONE_ID,
+    _with_drafts(r"page\.html|published\.jsonl"),
+    "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
+    "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
     r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),
-    *_below("state/[^/]+", IN_STORE),
     *_OF_LEARNERS,
 )
 """The names of its run file, logs and invites depend on the run: see `RunFolder.delete`."""
+PACKAGES = "atoll-packages"
+"""Beside each folder in it, NAME.files lists what was installed there (`node/bring.py`)."""
 _IN_REMOTE_PART = (
     *IN_PART,
     *_OF_LEARNERS,
     *_below("run-[0-9a-f]+", (*IN_RUN_FOLDER, _with_drafts(r"run\.invite"))),
+    rf"{PACKAGES}/(atoll\.tgz|[^/]+\.files)",
+    rf"{PACKAGES}/draft[^/]*/.*",
+    rf"{PACKAGES}/.*/__pycache__/[^/]*\.(pyc|nbi|nbc)",
     r"copying-[A-Za-z0-9]{6}/.*",
     r"work/(.*/)?__pycache__/[^/]*\.pyc",
 )
@@ -115,7 +129,20 @@ def delete_own(folder: Path, patterns: Sequence[str]) -> None:
 # `work` is the copy of the user's working folder, and `copies` lists the files that were copied.
 
 _STATS = r"""
-stats() { xargs -r0 stat --printf '%f-%s-%.9Y %n\0' -- 2>/dev/null; }  # mode-size-time name
+not_through_links() {  # a link may lead to the user's originals, which look like our copies
+    local -A is_real=([.]=1)
+    local name folder
+    while IFS= read -rd '' name; do
+        folder=${name%/*}
+        until [ -n "${is_real[$folder]}" ] || [ -L "$folder" ]; do
+            [[ $folder == */* ]] && folder=${folder%/*} || folder=.
+        done
+        [ -L "$folder" ] || { is_real[${name%/*}]=1; printf '%s\0' "$name"; }
+    done
+}
+stats() {  # mode-size-time name
+    not_through_links | xargs -r0 stat --printf '%f-%s-%.9Y %n\0' -- 2>/dev/null
+}
 declare -A copied
 if [ -e copies ]; then
     while IFS= read -rd '' row; do copied[${row#* }]=${row%% *}; done <copies
@@ -165,6 +192,7 @@ LIST_OWN = rf"""{_STATS}
 own() {{
     find . -xdev -regextype posix-extended ! -type d \
         -regex {_REMOTE_NAMES} -print0
+    cat {PACKAGES}/*.files 2>/dev/null | sed -z 's|^|./{PACKAGES}/|' | not_through_links
     [ -d work ] && [ ! -L work ] || return 0
     while IFS= read -rd '' row; do
         [ "${{row%% *}}" != "${{copied[${{row#* }}]}}" ] || printf './work/%s\0' "${{row#* ./}}"

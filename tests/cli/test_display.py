@@ -46,7 +46,7 @@ def test_display_fits_every_width(
     for words in ("degraded", "━" * 4, "24%", "32 s left", "held-out 2.500"):
         assert words in first
     assert " ".join(why).split() == STATUS["health"]["why"].split()
-    all_of_who = "2 of 3 sites live, 533 merges (with 98% of live sites)"
+    all_of_who = "2 of 3 sites live, 533 merges"
     assert all_of_who.startswith(who.rstrip("…"))
     assert what.startswith("250 k tokens, 96% merged, 28 k/s; 12.5 MB up, 11.0 MB down")
     with console.capture() as capture:

@@ -89,9 +89,8 @@ def test_watch_shows_state_learners_and_traffic():
     text = shown(Poll(STATUS))
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
-        "1 of 2 sites live, 12 merges (with 75% of live sites)",
-        "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 items repeated",
-        "4 of 4",
+        "1 of 2 sites live, 12 merges",
+        "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 rows repeated",
     ):
         assert words in text
     assert "not answered" not in text

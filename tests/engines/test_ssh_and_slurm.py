@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import time
 from operator import itemgetter
 from pathlib import Path
 
@@ -62,7 +63,7 @@ def test_one_command_starts_a_run_that_heals_alone_and_one_brings_it_home(user: 
     assert user.status()["epoch"] == before["epoch"]
     assert user.learner("b")["process"] == before["learners"]["b"]["process"]
     said = user.atoll(f"{up} --dir other -- python train.py", 2)
-    assert "a (ssh://u@a): a run named 'reef' is already up there" in said
+    assert "a (ssh://u@a) a run named 'reef' is already up there" in said
 
     # The sites' key can't run a command, or reach another port.
     ssh = "ssh -F none -oStrictHostKeyChecking=no -i .atoll/reef/b/node-b/tunnel.key u@a"
@@ -150,7 +151,7 @@ def test_ctrl_c_only_detaches_and_a_site_without_its_syncer_ends(user: User) -> 
     wait_until(lambda: user.status()["merged"] > merged, "more merges")
 
     user.lab["a"].set_online(False)
-    wait_until(lambda: user.lab["b"].attempt("pgrep -u u atoll").returncode, "b's end")
+    wait_until(lambda: user.lab["b"].attempt("pgrep -u u -f '[a]toll part'").returncode, "b's end")
     user.lab["a"].set_online(True)
     assert "hasn't answered for max_alone_s = 10" in user.atoll("logs reef b")
     assert "already exists" in user.atoll("down reef --out train.py", 2)
@@ -232,7 +233,35 @@ def test_syncer_in_a_slurm_job_and_an_ssh_site_meet_in_a_bucket(user: User) -> N
     assert_nothing_is_left(user)
 
 
-OLD = "setup = 'atoll() { echo atoll 0.0.1; }'"
+def test_sites_connect_through_the_laptop_also_after_it_has_slept(user: User) -> None:
+    def sleep() -> None:
+        user.laptop.set_online(False)
+        wait_until(lambda: len(user.status()["missing"]) == 2, "that both sites are cut off")
+        time.sleep(30)  # until their SSH servers have given up
+        user.laptop.set_online(True)
+
+    def are_merged() -> bool:
+        return all(user.learner(name).get("in_model", 0) > before[name] for name in before)
+
+    apart = [user.lab[name] for name in ("c", "login")]
+    for machine in apart:
+        machine.root(f"ip route replace blackhole {ip_of('a')}")
+    try:
+        text = HEAD + '[syncer]\non = "ssh://a"\n' + site("c", "ssh://c")
+        text += site("cluster", "slurm://login/gpu")
+        user.after("up through the laptop", lambda: user.up(text), "c", "cluster")
+        sleep()
+        before = {name: user.learner(name).get("in_model", 0) for name in ("c", "cluster")}
+        wait_until(are_merged, "their return")
+        user.atoll("down reef")
+    finally:
+        for machine in apart:
+            machine.root(f"ip route del blackhole {ip_of('a')}")
+    assert user.has_learned()
+    assert_nothing_is_left(user)
+
+
+NO_TORCH = "command = 'python3 train.py'\nsetup = 'true'"
 
 
 @pytest.mark.parametrize(
@@ -244,18 +273,12 @@ OLD = "setup = 'atoll() { echo atoll 0.0.1; }'"
         (site("x", "slurm://login/cpu"), "Slurm refuses x (sbatch: error: invalid partition"),
         (site("x", "slurm://login/gpu", "gpus = 8"), "correct the partition, nodes, gpus"),
         (site("x", "ssh://b", "gpus = 8"), "x (ssh://b): 8 GPUs are needed for x, but it has 0"),
-        (site("x", "ssh://b", OLD), "x (ssh://b): this machine has atoll 0.0.1, but the run needs"),
-        (site("x", "ssh://b", "setup = 'true'"), "x (ssh://b): Atoll isn't installed"),
+        (site("x", "ssh://b", NO_TORCH), "x (ssh://b): /usr/bin/python3 has no torch"),
         (site("x", "ssh://b", "setup = 'ls oops'"), "| ls: cannot access 'oops'"),
         (site("x", "ssh://b", "command = 'trian'"), "x (ssh://b): there is no command trian"),
-        (site("x", "ssh://c"), "x (ssh://c): can't reach the syncer (ssh: connect to host"),
     ],
     ids=lambda each: "" if each.startswith("\n") else each[-30:],
 )
 def test_bad_input_names_the_site_and_leaves_nothing(user: User, second: str, says: str) -> None:
-    user.lab["c"].root(f"ip route replace unreachable {ip_of('a')}")
-    try:
-        assert says in user.up(HEAD + site("a", "ssh://a") + second, 2)
-    finally:
-        user.lab["c"].root(f"ip route del unreachable {ip_of('a')}")
+    assert says in user.up(HEAD + site("a", "ssh://a") + second, 2)
     assert_nothing_is_left(user)

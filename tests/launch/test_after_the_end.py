@@ -111,8 +111,25 @@ def test_quiet_command_is_stopped_an_hour_after_the_end(
     clock = Clock(lambda now_s: report.update(is_writing=now_s < quiet_from_s))
     monkeypatch.setattr(keeper, "time", clock)
     part = Part("reef", SiteTable("a"), max_alone_s=1800)
-    assert keeper._await_reason_to_stop(part, SimpleNamespace(poll=poll), report).code == 2
+    assert keeper._await_reason_to_stop(part, SimpleNamespace(poll=poll), report, Path()).code == 2
     assert clock.now_s == pytest.approx(stopped_s, abs=keeper.POLL_S)
+
+
+def test_frozen_command_is_stopped_once_the_run_has_missed_it_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def poll() -> Poll:
+        return Poll({"phase": "training", "missing": ["a"] * (clock.now_s > 1000)})
+
+    report = StateFile()
+    report.update(stage="running")
+    clock = Clock(lambda now_s: report.update(has_learner=not 2000 < now_s < 2100))  # a restart
+    monkeypatch.setattr(keeper, "time", clock)
+    part = Part("reef", SiteTable("a"), max_alone_s=1800)
+    watcher, told = SimpleNamespace(poll=poll, invite=None), []
+    monkeypatch.setattr(keeper, "tell_given_up", lambda _, name: told.append(name))
+    assert keeper._await_reason_to_stop(part, watcher, report, Path()).code == 2 and told == ["a"]
+    assert clock.now_s == pytest.approx(3900, abs=keeper.POLL_S)
 
 
 def test_down_waits_for_a_site_that_saves_long_after_the_syncer_has_exited(

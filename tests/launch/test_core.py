@@ -18,6 +18,7 @@ from atoll.launch.core import (
     Show,
     ToPart,
 )
+from atoll.launch.verdict import OLD_S
 from atoll.node.part import Part, PartState
 from atoll.node.state import NodeState
 from atoll.runs.sites import SiteTable
@@ -38,7 +39,7 @@ class Up:
         self.core = LaunchCore(parts, states=dict(self.states), started=list(parts), stage=stage)
         if stage == "sites":
             self.core.await_sites(0.0)
-        self.now_s, self.silent = 0.0, set[str]()
+        self.now_s, self.silent_s, self.silent = 0.0, 0.0, set[str]()
 
     def see(self, after_s: float = 1.0, status: Any = None, **states: PartState) -> list[Action]:
         self.now_s += after_s
@@ -46,7 +47,9 @@ class Up:
         answers = dict.fromkeys({*PLACES.values()} - self.silent, self.states)
         errors = dict.fromkeys(self.silent, "no route")
         why_silent = "" if status else "refused"
-        return self.core.handle(Answers(self.now_s, status or {}, why_silent, answers, errors))
+        self.silent_s = 0.0 if status else self.silent_s + after_s
+        seen = Answers(self.now_s, status or {}, why_silent, answers, errors, self.silent_s)
+        return self.core.handle(seen)
 
 
 def status(phase: str = "training", *stepped: str, **more: Any) -> Any:
@@ -134,3 +137,13 @@ def test_silent_place_is_awaited_until_the_run_has_ended() -> None:
     assert [type(action) for action in up.see(SILENT_S + 1, status())] == [Show]
     assert up.see(1, status()) == up.see(1, status("ended")) == []
     assert up.see(1, status("ended")) == [ToPart("show_results", "a")]
+
+
+def test_run_whose_syncers_machine_is_gone_is_unknown_until_the_other_sites_have_ended() -> None:
+    up = Up("following")
+    up.see(1, status())
+    up.silent = {"here"}
+    up.see(OLD_S + 1)
+    assert up.core.status["health"]["state"] == "unknown"
+    assert not any(isinstance(action, Fail) for action in up.see(SILENT_S + 1))
+    assert isinstance(up.see(1, b=FAILED)[-1], Fail)

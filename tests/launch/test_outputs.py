@@ -91,7 +91,35 @@ def test_one_large_checkpoint_comes_home_and_no_file_is_lost(
         (left,) = Path.home().glob(f"reef-{name}-*")
         assert str(left) in " ".join(said) and home[f"{name}.log"] == f"{name} said"
         assert texts_in(Path("reef-output", name)) | texts_in(left / "work") == files
-    assert not (Path.home() / ".atoll").exists()
+        of_checkpoints = {path: text for path, text in files.items() if "checkpoint-" in path}
+        assert of_checkpoints.items() <= texts_in(left / "work").items(), "they can't resume"
+    assert not (Path.home() / ".atoll").exists() and "checkpoints are whole there" in said[0]
+
+
+def test_runs_best_checkpoint_comes_home_from_any_site(engine: Engine) -> None:
+    for name in "ab":
+        train(engine, name, checkpoints(None))
+    nodes = [nodes_of(engine, name) for name in "ab"]
+    OutputFolder("reef", "id", print).fetch(nodes, outputs.path_at_home("b", "out/checkpoint-10"))
+    assert Path("reef-output/b/out/checkpoint-10/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("then", ["down", "another copy"])
+def test_originals_behind_a_link_are_never_deleted(engine: Engine, then: str) -> None:
+    original = Path("data/deep/rows")
+    original.parent.mkdir(parents=True)
+    original.write_text("rows")
+    os.utime(original, (1000, 1000))  # as after tar or wget, so that the copy looks just like it
+    prepare(engine, "a", setup="")
+    copy = Path.home() / ".atoll/reef/a/work/data"
+    shutil.rmtree(copy)
+    copy.symlink_to(Path("data").absolute())
+    if then == "down":
+        down(engine, "a")
+    else:
+        Path(".gitignore").write_text("data")
+        prepare(engine, "a", setup="")
+    assert original.read_text() == "rows"
 
 
 def test_inputs_stay_out_and_odd_names_and_places_come_home(engine: Engine) -> None:
@@ -209,7 +237,7 @@ def test_two_results_with_one_name_at_home_both_survive(engine: Engine) -> None:
     train(engine, "a", {"outside/r": "1", "../r": "2", "outside/s": "3", "../s/t": "4"})
     assert down(engine, "a")
     texts = texts_in(Path("reef-output/a")) | texts_in(Path.home())
-    assert sorted(texts.values()) == ["1", "2", "3", "4"]
+    assert set(texts.values()) == {"1", "2", "3", "4"}
 
 
 def test_file_in_the_output_folder_is_never_replaced(engine: Engine) -> None:

@@ -7,8 +7,11 @@ import os
 import shutil
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,6 +20,7 @@ from safetensors.torch import load_file
 
 import warm
 from atoll.launch.engines import engine_at
+from atoll.learner.island.saved_shard import EVERY_S
 from atoll.node.part import SshTunnel
 from atoll.node.tunnel import Forward, tunnel_commands
 from atoll.runs.run_folder import RunFolder, free_port
@@ -103,7 +107,7 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     shutil.rmtree(boxes / "a/.atoll/reef/a/learners")
     assert command("down", "reef") == 1 and not list(boxes.glob("a/.atoll/reef/syncer/run-*"))
     shutil.rmtree(boxes / "a/.atoll")
-    assert command(*up) == 2 and command("up", "--continue", *up[1:]) == 1
+    assert command(*up) == command("up", "--continue", *up[1:]) == 2
     assert command("down", "reef") == 1, "without a whole copy, nothing may be deleted"
     (boxes / "aside").rename(copy)
 
@@ -182,3 +186,70 @@ def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
     model.load_state_dict(load_file("reef-model-2/model.safetensors"))
     rows = torch.randn(256, 8)
     assert (model["layers"](rows) - 2 * rows).square().mean() < 0.1  # at first it is over 4
+
+
+def steps_merged(capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
+    """The status, once the work of every site is in the model."""
+
+    def ask() -> dict[str, Any] | None:
+        capsys.readouterr()
+        command("watch", "reef", "--once", "--json")
+        status = json.loads(capsys.readouterr().out)
+        shares = [site["in_model"] for site in status["learners"].values()]
+        return status if shares and min(shares) > 300 * 16 else None
+
+    return until(ask, "some merges", 300)
+
+
+def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its_files(
+    boxes: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def up(*names: str) -> str:
+        sites = [word for name in names for word in ("--site", f"ssh://{name}")]
+        capsys.readouterr()
+        options = ("--setup", SETUP, "--steps", 10**6, "--detach")
+        assert command("up", *options, *sites, "--", "python", "train.py") == 0
+        return " ".join(capsys.readouterr().err.split())
+
+    up("a", "b")
+    before, config = steps_merged(capsys), boxes / "config"
+    config.write_text(config.read_text().replace("Host a\n", "Host moved\n"))
+    assert "syncer moves from ssh://a to ssh://moved" in up("moved", "b")
+    after = steps_merged(capsys)
+    assert after["merged"] > before["merged"] and {*after["learners"]} == {"a", "b"}
+
+    assert "stays on ssh://moved" in up("b")
+    assert Path("reef-output/a/metrics.json").exists() and not (boxes / "a/.atoll/reef/a").exists()
+    last = steps_merged(capsys)
+    assert last["learners"]["b"]["process"] == after["learners"]["b"]["process"]
+    assert command("down", "reef") == 0
+
+
+def test_ctrl_c_during_a_move_loses_nothing(
+    boxes: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    training = ("--steps", 10**6, "--detach", "--", "python", "train.py")
+    assert command(*UP, *training) == 0
+    merged = steps_merged(capsys)["merged_steps"]
+    time.sleep(EVERY_S)  # until the copy has that
+    engine = engine_at("ssh://a", "reef", RunFolder(Path(".atoll/runs/reef")))
+    for name in ("syncer", "a"):
+        engine.stop(name)
+    config = (boxes / "config").read_text()
+    (boxes / "config").write_text(config.replace("Host a\n", "Host gone\n"))
+
+    moves = ("up", "--setup", SETUP, "--site", "ssh://b", "--continue", *training)
+    for inside in (
+        "atoll.runs.export.write_verified",
+        "atoll.runs.run_folder.delete_own",
+        "atoll.runs.run_folder.RunFolder.admit",
+        "atoll.launch.sent_model._upload",
+    ):
+        with patch(inside, side_effect=KeyboardInterrupt):
+            assert command(*moves) == 130
+    assert command(*moves) == 0
+    assert steps_merged(capsys)["merged_steps"] > merged
+
+    (boxes / "config").write_text(config)  # the machine is back, and `down` clears it
+    assert command("down", "reef") == 0
+    assert Path("reef-output/a/metrics.json").exists()

@@ -18,7 +18,7 @@ import pytest
 from atoll.launch.engines import Engine, engine_at
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.outputs import remove_part
-from atoll.launch.up import has_lost_log
+from atoll.launch.survey import has_lost_log
 from atoll.node.part import Part, syncers_store
 from atoll.protocol.addresses import Address
 from atoll.runs.run_folder import RunFolder

@@ -16,9 +16,11 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines import label_of
 from atoll.launch.work import pack_work
 from atoll.runs.prediction import predict
+from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import read_setup, sites_in
 from cli.served import command
 
+NO_RUN = RunFolder(Path("unused"))
 HEAD = '[launch]\ncommand = "python train.py"\n'
 BOX = '[[site]]\nname = "box"\non = "ssh://me@box"\n'
 CLOUD = '[[site]]\nname = "cloud"\non = "sky://aws"\ngpus = "A100:8"\n'
@@ -156,7 +158,7 @@ def test_env_files_only_travel_if_they_are_named() -> None:
 def test_corrections_become_the_job_table() -> None:
     table = _job_table(["training=supervised", 'model = "Net"', "rows=30"])
     tables = {"run": {"run": "reef"}, "job": table, "launch": {"command": "train"}}
-    job = sites_in(tomllib.loads(_file_of(tables, ["here"], ""))).run_file().job
+    job = sites_in(tomllib.loads(_file_of(tables, ["here"], "", "reef", NO_RUN))).run_file().job
     assert (job.training, job.model, job.rows) == ("supervised", "Net", 30)
     with pytest.raises(SettingsError, match="KEY=VALUE"):
         _job_table(["supervised"])
@@ -164,6 +166,6 @@ def test_corrections_become_the_job_table() -> None:
 
 def test_site_can_add_words_to_the_command() -> None:
     tables = {"run": {"run": "reef"}, "launch": {"command": "train --batch 8"}}
-    text = _file_of(tables, ["here", "here --batch '2'"], "")
+    text = _file_of(tables, ["here", "here --batch '2'"], "", "reef", NO_RUN)
     commands = [site.command for site in sites_in(tomllib.loads(text)).sites]
     assert commands == ["train --batch 8", "train --batch 8 --batch '2'"]

@@ -118,7 +118,7 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
 
     first, same = up("ann", "bob"), up("ann", "bob")
     later = up("ann", "cat")
-    assert first["epoch"] == same["epoch"] == later["epoch"]
+    assert first["epoch"] == same["epoch"] == later["epoch"] - 1, "the syncer needs cat's price"
     assert first["learners"]["bob"]["process"] == same["learners"]["bob"]["process"]
     assert first["learners"]["ann"]["process"] == later["learners"]["ann"]["process"]
     assert [*later["learners"]] == ["ann", "cat"] and not later["missing"]
@@ -462,3 +462,73 @@ def test_syncer_stops_once_every_site_has_given_up_and_the_run_can_go_on() -> No
     Path("oom").unlink()
     assert command("up", "reef.toml") == command("down", "reef") == 0
     assert error_of_model() < 0.1
+
+
+SKIPS = """
+import atoll
+with atoll.join(model) as learner:
+    while learner.step(tokens=1, applied=(count := globals().get("count", 0) + 1) < 200):
+        (model(rows := torch.randn(16, 8)) - 2 * rows).square().mean().backward()
+        if count < 199:
+            optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("says", ["has taken no step", "has skipped its last"])
+def test_run_whose_steps_do_not_count_ends_with_an_error_and_a_model(
+    says: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = Path("train.py").read_text()
+    hangs = "    if (count := globals().get('count', 0) + 1) == 200: time.sleep(10**6)"
+    Path("train.py").write_text(
+        script.partition("while")[0] + SKIPS if "skip" in says else script + hangs
+    )
+    file = FILE.replace("[launch]", "patience_s = 20\n[launch]")
+    Path("reef.toml").write_text(file + SITE.format("ann"))
+    assert command("up", "reef.toml") == 2
+    assert f"reaching the model: ann {says}" in " ".join(capsys.readouterr().err.split())
+    assert command("down", "reef") == 0
+    assert "run 'reef' failed" in capsys.readouterr().out and error_of_model() < 0.1
+
+
+def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
+    hangs = """    count = globals().get("count", 0) + 1
+    if count == 200 and os.environ["ATOLL_NAME"] == "bob" and not os.path.exists("hung"):
+        os.mkdir("hung"); time.sleep(10**6)"""
+    Path("train.py").write_text(Path("train.py").read_text() + hangs)
+    file = FILE.replace("[launch]", "patience_s = 20\n[launch]")
+    Path("reef.toml").write_text(file + SITE.format("ann") + SITE.format("bob"))
+    assert command("up", "reef.toml", "--detach") == 0
+    wait_until(Path("hung").exists)
+    hung = status()["learners"]["bob"]["process"]
+
+    def is_back() -> bool:
+        bob = status()["learners"].get("bob", {})
+        return bool(bob.get("merged")) and bob["process"] != hung
+
+    wait_until(is_back)
+    assert command("down", "reef") == 0
+
+
+@pytest.mark.parametrize(
+    ("launcher", "ending", "num_starts"),
+    [
+        ("python", "try: {}[0]\nexcept KeyError as error: raise OSError from error", 1),
+        ("torchrun --nproc-per-node 2", "assert os.environ['RANK'] != '0'", 1),
+        ("python", "    assert step < 40", 2),
+        ("python", "    step < 40 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)", 3),
+    ],
+    ids=["after the loop", "after the loop, two processes", "at one step", "kills"],
+)
+def test_training_is_only_repeated_if_that_may_help(
+    launcher: str, ending: str, num_starts: int
+) -> None:
+    note = "print(end='x', file=open('starts', 'a'), flush=True)"
+    notes = f"\nif os.environ.get('RANK', '0') == '0': {note}\ntorch.manual_seed"
+    script = script_with_loader(60).replace("\ntorch.manual_seed", notes, 1)
+    Path("train.py").write_text(script + ending)
+    code = command("up", "--name", "reef", "--site", "here", "--", *launcher.split(), "train.py")
+    assert (len(Path("starts").read_text()), code) == (num_starts, 0 if "kill" in ending else 2)
+    assert command("down", "reef") == 0

@@ -246,7 +246,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "observe/page/history.py": "shown: when something happened",
         "runs/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "launch/earlier_model.py": "orders the models that one machine has fetched",
-        "launch/model_search.py": "shown: when a site saved its copy",
+        "launch/verdict.py": "shown: when a run was last heard of",
         "launch/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",
         "syncer/driver.py": "shown: when each phase began",

@@ -32,16 +32,20 @@ SSHD_CONFIG = """
 """
 
 
+def require_sshd() -> None:
+    if os.geteuid() or not Path(SSHD).exists():
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up("needs Linux, root and openssh-server")
+
+
 @contextmanager
 def ssh_boxes(folder: Path, names: list[str]) -> Iterator[Path]:
     """Start a server for each name, whose home is `folder/NAME`. Yields a folder with an `ssh` that
     knows these names, as a user's ~/.ssh/config would.
     """
-    if os.geteuid() or not Path(SSHD).exists():
-        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up("needs Linux, root and openssh-server")
+    require_sshd()
     folder.mkdir()
-    key, config = _new_key(folder / "key"), ""
+    key, config = new_key(folder / "key"), ""
     with ExitStack() as stack:
         for name in names:
             port = free_port()
@@ -61,7 +65,7 @@ def _server(home: Path, public_key: str, port: int) -> Iterator[None]:
     for name in (".ssh", "etc"):
         (home / name).mkdir(parents=True)
     (home / ".ssh/authorized_keys").write_text(public_key)
-    _new_key(home / "etc/ssh_host_ed25519_key")
+    new_key(home / "etc/ssh_host_ed25519_key")
     (home / "etc/sshd_config").write_text(SSHD_CONFIG)
     (home / "passwd").write_text(f"root:*:0:0::{home}:/bin/bash\nsshd:*:99:99::/:/bin/false\n")
     command = ["unshare", "--mount", "sh", "-ec", START, str(home), str(port)]
@@ -73,7 +77,7 @@ def _server(home: Path, public_key: str, port: int) -> Iterator[None]:
             server.terminate()
 
 
-def _new_key(path: Path) -> str:
+def new_key(path: Path) -> str:
     subprocess.run(["ssh-keygen", "-qN", "", "-t", "ed25519", "-f", path], check=True)
     return path.with_suffix(".pub").read_text()
 

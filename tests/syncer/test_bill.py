@@ -9,34 +9,49 @@ from unittest import mock
 
 import pytest
 
+from atoll.core.syncer.state import TrustedSite
+from atoll.observe.account import Account
 from atoll.syncer import SyncerError, bill
 from atoll.syncer.settings import ServiceSettings
 from syncer.client import RUN, begun, serving, settings_of, until
 
 
+@pytest.mark.parametrize("has_log", [True, False])
 def test_sites_count_while_they_are_in_the_run_and_downtime_counts_too(
+    has_log: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hours = [0.0]
     clock = SimpleNamespace(time=lambda: 3600 * hours[0], monotonic=lambda: 3600 * hours[0])
     monkeypatch.setattr(bill, "time", clock)
-    service = ServiceSettings(price_per_gb=0.5, price_per_hour=1.0, site_prices={"lab": 10.0})
+    service = ServiceSettings(
+        price_per_gb=0.5,
+        price_per_hour=1.0,
+        machine_prices={"box": 0.75},
+        site_prices={"lab": 10.0},
+    )
     driver = mock.Mock(phase="training", times={})
     context, everybody = driver.context, driver.run.state.roster.everybody
     context.settings.service, context.in_bucket = service, False
     context.counts.bytes_out = 4 * 10**9
-    first = bill.Bill(driver, None)
+    first = bill.Bill(driver, None, Account(), Account())
     for hours[0], learners in ((2, ["lab", "guest"]), (3, ["lab"])):
         everybody.return_value = [SimpleNamespace(name=name) for name in learners]
         first.charge()
-    saved = context.log.usage
+    driver.run.state.sites = {"box": TrustedSite(work=3.0), "lab": TrustedSite(work=1.0)}
+    driver.wall_clock_s = clock.time
+    saved, account = context.log.usage, first.account()
     assert (saved.cost, saved.price_per_hour) == (2 + 11 + 2, 11)
 
     hours[0], context.counts.bytes_out, everybody.return_value = 5, 0, []
-    second = bill.Bill(driver, saved)
+    before, from_log = ((account, Account()), saved) if has_log else ((Account(), account), None)
+    second = bill.Bill(driver, from_log, *before)
     for hours[0], driver.phase in ((5, "training"), (6, "ended"), (99, "ended")):
         second.charge()
     assert second.cost == 15 + 2 * 11 + 1
+    sites = second.account().sites
+    assert (sites["box"].cost, sites["lab"].cost) == (6 * 0.75, 10)
+    assert sites["box"].work == (3 if has_log else 6), "a new log counts from 0"
 
 
 def test_syncer_that_nobody_joins_stops_at_the_cost_limit(tmp_path: Path) -> None:

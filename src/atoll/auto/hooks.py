@@ -85,7 +85,8 @@ def _pass_on_warnings() -> None:
     told = set[str]()
 
     def pass_on(record: logging.LogRecord) -> bool:
-        if record.levelno >= logging.WARNING and record.msg not in told:
+        is_lasting = not hasattr(record, "is_passing")  # `up` would still show it days later
+        if record.levelno >= logging.WARNING and is_lasting and record.msg not in told:
             told.add(record.msg)
             site.tell("warning", record.getMessage())
         return True

@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -61,10 +61,12 @@ class LastLines:
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Look out for the first evaluation or save after the loop."""
         atexit.register(self._warn_if_not_merged)  # this runs before the learner's own handler
-        has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
-        if has_ranks or not may_wait:
+        if not may_wait:
             return
-        atexit.register(self._finish_if_last_lines_failed)
+        has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
+        atexit.register(self._finish_if_last_lines_failed, has_ranks)
+        if has_ranks:
+            return
         for model in models:
             handle = not_copied(model.register_forward_pre_hook(self._before_forward))
             self._learner.hooks.append(handle)  # it would be in the way of `torch.jit.script`
@@ -126,22 +128,33 @@ class LastLines:
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
 
-    def _finish_if_last_lines_failed(self) -> None:
+    def _finish_if_last_lines_failed(self, has_ranks: bool) -> None:
         """A mistake after the loop mustn't make `atoll run` start the whole loop again."""
         error = getattr(sys, "last_value", None)
         if self._is_settled or self._loop is None or not isinstance(error, Exception):
             return
-        # An error with a context may come from a handler for one inside the loop.
-        if error.__context__ is None and self._loop.was_behind_at(error):
-            self._learner.close()
-            await_end(self._learner, "")
-            site.tell("over")
+        # An error may come from a handler for one inside the loop.
+        if not all(map(self._loop.was_behind_at, _with_contexts(error))):
+            return
+        site.tell("finished")
+        if has_ranks:  # the others may be gone, so this one can't send its last work
+            site.tell("done")
+            return
+        self._learner.close()
+        await_end(self._learner, "")
+        site.tell("over")
 
     def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")
         if not (self._is_settled or self._learner.is_closed or has_crashed):
             log.warning(NOT_MERGED)
         self._is_settled = True
+
+
+def _with_contexts(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__context__
 
 
 def _this_thread() -> tuple[int, int]:

@@ -65,7 +65,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
 }
 """Every command and its line in `atoll --help`, in the order shown there."""
 COMMANDS: Final = {name: line for group in GROUPS.values() for name, line in group.items()}
-HIDDEN: Final = ("part", "learner", "chaos", "verify")
+HIDDEN: Final = ("part", "relay", "learner", "chaos", "verify")
 """Commands that only Atoll itself calls, or those who work on it."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
@@ -106,13 +106,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _report(arguments: list[str], error: Exception, message: str, fix: str) -> None:
     """Print an error. `fix` is empty if the message includes one."""
     if "--json" in arguments:
-        kind = type(error).__name__
+        kind, message = type(error).__name__, "\n".join([message, *getattr(error, "table", ())])
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
         output = str(getattr(error, "output", "")).rstrip()
         if output:  # of a command that has failed
             print(*(f"  | {line}" for line in output.splitlines()[-30:]), sep="\n", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
+        for row in getattr(error, "table", ()):
+            print(f"  {row}", file=sys.stderr)
         if fix:
             print(f"  fix: {fix}", file=sys.stderr)
 

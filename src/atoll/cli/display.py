@@ -13,13 +13,16 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, figures, truncated
+from atoll.cli.headline import COLOURS, MAX_SITES, figures, truncated
 from atoll.cli.quantities import mega, short_duration
+from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.demo.report import Fault, Report
+from atoll.observe.account import account_in
 from atoll.observe.page.history import HELD_OUT
 from atoll.runs.progress import Progress
 
 BAR_COLUMNS = 30
+SITE_STATES = {LIVE: "training", BUSY: "pausing", AWAY: "away"}
 LAST_LINE_S = 10.0
 """A file gets the last line of a starting site at most this often."""
 
@@ -31,7 +34,7 @@ class RunDisplay:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
         self._seen, self._tenths = 0, -1
-        self._stage = StartupStage("")
+        self._stage, self._why_unknown = StartupStage(""), ""
         self._printed: dict[str, tuple[str, float]] = {}
         """Each site's last line in a file, and when it was printed."""
 
@@ -39,8 +42,8 @@ class RunDisplay:
         """Print new incidents, and update the state below them."""
         for incident in progress.incidents[self._seen :]:
             line = Table.grid(padding=(0, 2))
-            at = Text(f"{incident.at_s:6.1f} s", style="yellow")
-            line.add_row(at, Text(f"{incident.name} {incident.what}"))
+            at = Text(f"{short_duration(incident.at_s):>6}", style="yellow")
+            line.add_row(at, Text(f"{incident.name} {incident.what}".lstrip()))
             self.console.print(line)
             for printed in incident.output.splitlines():
                 self.console.print(Text(f"  | {printed}"), soft_wrap=True)
@@ -66,6 +69,11 @@ class RunDisplay:
         is_first = self._tenths < 0
         if is_first and tenths == 10:
             return  # it had ended before, and is about to become longer or to be summed up
+        if progress.health.get("state") == "unknown":
+            if progress.health["why"] != self._why_unknown:
+                self._why_unknown = progress.health["why"]
+                self.console.print(Text(f"unknown: {self._why_unknown}"), soft_wrap=True)
+            return
         if tenths == self._tenths or (tenths == 0 and left_s is None):
             return
         self._tenths = tenths
@@ -109,7 +117,7 @@ class StartupStage:
 
 
 def view(progress: Progress) -> Group:
-    """Three parts: the state with a progress bar, the reason for that state, and the figures."""
+    """The state with a progress bar, the reason for that state, the sites, and the figures."""
     health = progress.health
     state = str(health.get("state", "starting"))
     first = Table.grid(padding=(0, 2))
@@ -123,11 +131,35 @@ def view(progress: Progress) -> Group:
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
     last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
-    lines = map(truncated, [*figures(progress.status), *last_lines])
+    current = [] if state == "unknown" else figures(progress.status)
+    lines = map(truncated, [*_site_lines(progress), *current, *last_lines])
     return Group(first, *([Text(why)] if why else []), *lines)
 
 
+def _site_lines(progress: Progress) -> list[str]:
+    if progress.phase == "ended":
+        return []
+    is_known = progress.health.get("state") != "unknown"
+    learners = progress.status.get("learners", {}) if is_known else {}
+    account, lines = account_in(progress.status), []
+    names = sorted({*progress.parts, *learners})[:MAX_SITES]
+    for name in names:
+        learner = learners.get(name, {})
+        doing = progress.parts.get(name) or SITE_STATES.get(learner.get("state", ""), "running")
+        words = [f"  {name:<{max(map(len, names))}}", f"{doing:<10}"]
+        if account.share_of(name):
+            words.append(f"{account.share_of(name):4.0%} of the training")
+        if learner.get("pace_s") and learner["state"] != AWAY:
+            words.append(f"{learner['pace_s']:.2f} s a step")
+            if "loss" in learner["figures"]:
+                words.append(f"loss {learner['figures']['loss']:.4g}")
+        lines.append("  ".join(words))
+    return lines
+
+
 def _time_and_loss(progress: Progress) -> list[str]:
+    if progress.health.get("state") == "unknown":
+        return []
     left_s = progress.health.get("left_s")
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []
     if not math.isnan(progress.loss):  # the demo measures it by itself

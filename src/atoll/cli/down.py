@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.headline import next_step
+from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.cli.watch import first_line, is_over, summary
 from atoll.core.settings import SettingsError
@@ -161,11 +161,12 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
 
 def _print_results(teardown: Teardown, discards: bool) -> None:
     found = teardown.run
+    if teardown.status.get("phase") == "ended":
+        print(f"run {found.name!r} {headline(teardown.status)}")
+    for line in summary_lines(teardown.status, teardown.best):
+        print(line)
     if teardown.model:
-        print(f"the model is in {teardown.model}, and verified")
-        print(
-            "  it is the run's last model. If your trainer keeps a best one, that is in its folder"
-        )
+        print(f"the model is in {teardown.model}, and verified. It is the run's last one")
         if teardown.is_partial:
             print(
                 "  it only has the trained tensors: see its README.md. Unless the base model is "

@@ -17,9 +17,7 @@ from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
 from atoll.core.settings import SettingsError
-from atoll.core.syncer.state import TRAINING
-from atoll.runs.run_folder import RunFolder, invite_at, refuse_taken
-from atoll.runs.watcher import fetch_status
+from atoll.runs.run_folder import RunFolder, refuse_taken
 from atoll.store.log.reader import has_begun
 from atoll.store.places import address_of, copy_folder, is_bucket, store_at
 
@@ -134,12 +132,8 @@ def _write(
 
 
 def _needs_search(folder: RunFolder) -> bool:
-    """Whether this is a run of `atoll up` whose log is elsewhere, and whose syncer is silent or
-    isn't training. After training, a syncer may exit in the middle of a download.
-    """
-    if not folder.places.exists() or has_begun(folder.blobs()):
-        return False
-    return fetch_status(invite_at(folder.root)).get("phase") != TRAINING
+    """Whether this is a run of `atoll up` whose log is elsewhere."""
+    return folder.places.exists() and not has_begun(folder.blobs())
 
 
 def _show(run: Path, kept: dict[Kept, str], as_json: bool) -> None:

@@ -11,11 +11,20 @@ from rich.text import Text
 
 from atoll.cli.quantities import mega, short_count, short_duration
 from atoll.core.syncer.causes import enumerated
+from atoll.launch.engines.calls import printable
+from atoll.observe.account import account_in
 from atoll.observe.status import Status
 from atoll.runs.run_folder import RUNS
 from atoll.store.places import address_of, is_bucket
 
-COLOURS = {"healthy": "green", "finished": "green", "degraded": "yellow", "stopped": "bold red"}
+COLOURS = {
+    "healthy": "green",
+    "finished": "green",
+    "degraded": "yellow",
+    "unknown": "yellow",
+    "stopped": "bold red",
+    "failed": "bold red",
+}
 MAX_SITES = 16
 """`--json` has the others."""
 
@@ -23,9 +32,11 @@ MAX_SITES = 16
 def headline(status: Status) -> str:
     """The one-line summary, such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
     health = status["health"]
-    if health["state"] == "finished":
-        return f"finished: {summary(status)}"
     text = str(health["state"])
+    if text in ("finished", "failed"):
+        return f"{text}: {summary(status)}"
+    if text == "unknown":
+        return f"unknown, last at {health['progress']:.0%}: {health['why']}"
     if health["state"] in ("degraded", "stopped") and health["for_s"] >= 1:
         text += f" for {short_duration(health['for_s'])}"
     if health["state"] != "starting":
@@ -52,7 +63,20 @@ def summary(status: Status) -> str:
         text += f" in {short_duration(times['ended'] - times['training'])}"
     if status.get("cost"):
         text += f", cost {status['cost']:.2f}"
-    return text if is_whole else f"{text}, {status['health']['why']}"
+    return text if is_whole and not status.get("failure") else f"{text}, {status['health']['why']}"
+
+
+def summary_lines(status: Status, best: str = "") -> list[str]:
+    """Whether the run was worth it. `best` says where the trainer's best checkpoint is."""
+    account, lines = account_in(status), []
+    names = sorted(account.sites, key=account.share_of, reverse=True)[:MAX_SITES]
+    for name in names if account.work else ():
+        line = f"{name:<{max(map(len, names))}}  {account.share_of(name):4.0%} of the training"
+        cost = account.sites[name].cost
+        lines.append(f"{line}, cost {cost:.2f}" if cost else line)
+    lines += [account.comparison(short_duration), *data_seen(status)]
+    lines.append(best and f"the best checkpoint is {best}")
+    return [f"  {printable(line)}" for line in lines if line]
 
 
 def share_merged(status: Status) -> str:
@@ -70,7 +94,7 @@ def data_seen(status: Status) -> list[str]:
         for name, site in seen.items():
             holders.setdefault(site.get("data", name), []).append(name)
     lines = list(status.get("findings", ()))
-    for names in list(holders.values())[:MAX_SITES]:
+    for names in list(holders.values())[:MAX_SITES] if len(holders) > 1 else ():
         steps = sum(seen[name]["counted"] for name in names)
         line = f"the model has seen {steps:,.0f} steps of the data of {enumerated(names)}"
         passes = sum(seen[name]["passes"] for name in names)
@@ -84,24 +108,17 @@ def data_seen(status: Status) -> list[str]:
 
 def figures(status: Status) -> list[str]:
     """Sites and merges, then work and traffic, in lines of up to 80 columns."""
-    if "tally" not in status:
+    if "tally" not in status or status["phase"] == "ended":
         return []
     counts, merges = status["counts"], status["tally"]["merges"]
-    if status["phase"] == "ended":
-        merged = f"{short_count(status['merged'])} tokens in {merges} merges"
-        if status.get("budget_steps"):
-            merged = f"{short_count(status['merged_steps'])} steps in {merges} merges"
-        return [f"{merged}, {share_merged(status)} of those trained", *data_seen(status)]
     expected = max(status["registered"], status.get("expected", 0))
     busy = f", {status['busy']} not training" if status.get("busy") else ""
     who = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
-    if merges:
-        who += f" (with {status['participation']:.0%} of live sites)"
     what = f"{_work(status)}; {mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
     if status.get("cost"):
         what += f", cost {status['cost']:.2f}"
     if status["repeated_items"]:
-        what += f"; {status['repeated_items']:,} items repeated"
+        what += f"; {status['repeated_items']:,} rows repeated"
     return [who, what]
 
 

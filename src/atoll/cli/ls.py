@@ -31,6 +31,8 @@ def ls(as_json: AsJson = False) -> None:
     else:
         print("there are no runs in this folder: `atoll up` starts one")
     for run in runs:
+        if run.state == "unknown" and run.status:
+            print(f"atoll: {run.name}: {run.status['health']['why']}", file=sys.stderr)
         for place, why in run.unreachable.items():
             print(f"atoll: {run.name}: can't look at {place}: {why}", file=sys.stderr)
     if any(run.unreachable for run in runs):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import suppress
 from dataclasses import replace
@@ -10,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.headline import data_seen, headline, next_step
+from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import Served, log_to_stderr
 from atoll.core.settings import SettingsError
 from atoll.observe.status import Status, load_status
@@ -55,7 +56,7 @@ def syncer(
     `atoll init --standby HOST`.
     """
     site.tell("joining")  # under `atoll up`, this makes it stop if its supervisor dies
-    from atoll.syncer.main import STOPPED, SyncerProcess  # deferred: importing torch takes seconds
+    from atoll.syncer.main import FAILED, STOPPED, SyncerProcess  # deferred: torch takes seconds
 
     log_to_stderr("info")
     if run_file.is_dir():
@@ -87,6 +88,7 @@ def syncer(
         _mention_other_port(folder, service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(new=not standby and folder.is_new)
+    options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
     after_s = takeover_after if standby else 0.0
     process = SyncerProcess(replace(run, service=service), options, as_json, after_s, watch_stdin)
     code = process.run()
@@ -94,12 +96,12 @@ def syncer(
     with suppress(StoreError):  # the exit code matters more than the last line
         kept = load_status(folder.blobs())
     if kept.get("phase") == "ended" and not as_json:
-        for line in data_seen(kept):
-            print(line, file=sys.stderr)
-        print(f"run {run.name!r} {headline(kept)}; {next_step(folder.root)}", file=sys.stderr)
+        lines = [f"run {run.name!r} {headline(kept)}", *summary_lines(kept), next_step(folder.root)]
+        print(*lines, sep="\n", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
-    raise typer.Exit(code)
+    has_failed = kept.get("phase") == "ended" and kept.get("failure")
+    raise typer.Exit(FAILED if has_failed and code == STOPPED else code)
 
 
 def _file_in(folder: RunFolder) -> Path:

@@ -22,7 +22,7 @@ import typer
 
 from atoll.cli.display import RunDisplay
 from atoll.cli.down import take_down, warn
-from atoll.cli.headline import headline
+from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.core.settings import SettingsError
 from atoll.launch.advice import REPEAT
@@ -32,11 +32,15 @@ from atoll.launch.engines import kind_of
 from atoll.launch.experiment import experiment_of, saved_experiment
 from atoll.launch.found_run import found_run
 from atoll.launch.outputs import numbered
-from atoll.launch.up import Launch, LogLostError
+from atoll.launch.parts import Places
+from atoll.launch.rescue import LogLostError
+from atoll.launch.survey import Survey
+from atoll.launch.up import Launch
+from atoll.launch.verdict import best_checkpoint
 from atoll.launch.wanted import Wanted
 from atoll.runs.progress import Progress
 from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
-from atoll.runs.sites import HERE, SYNCER, names_of, read_sites, sites_in
+from atoll.runs.sites import HERE, SitesFile, read_sites, sites_in
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""
@@ -111,7 +115,10 @@ def up(
     ] = False,
     continues: Annotated[
         bool,
-        typer.Option("--continue", help="Train the run's model on, after an edit or `down`."),
+        typer.Option(
+            "--continue",
+            help="Train the run's model on: after an edit or `down`, or from a site's copy.",
+        ),
     ] = False,
     is_new: Annotated[
         bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start anew.")
@@ -130,7 +137,8 @@ def up(
 
     This checks every site, copies the working folder, runs the setup, starts the syncer and the
     sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
-    have left out. If the command, the code or a config has changed, you choose between --continue
+    have left out. If the syncer's machine is gone, leave it out too: the run goes on at the others.
+    If the command, the code or a config has changed, you choose between --continue
     and --new. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
     `atoll down` fetches the model, and the files that the sites have written. After that,
     --continue goes on from the fetched model.
@@ -140,7 +148,7 @@ def up(
     run = {"data": data, "allow_duplicate_work": allow_duplicate_work}
     if continues and is_new:
         raise SettingsError("pass either --continue or --new")
-    repeat = REPEAT
+    repeat, may_lose_log = REPEAT, continues
     if continues or is_new:
         repeat += f" (without {'--new' if is_new else '--continue'})"
     path = None
@@ -153,9 +161,9 @@ def up(
             "job": _job_table(corrections or []),
             "launch": {key: value for key, value in launch.items() if value},
         }
-        text = _file_of(tables, sites, gpus)
+        folder = RunFolder(directory) if directory else folder_named(name)
+        text = _file_of(tables, sites, gpus, name, folder)
         file = sites_in(tomllib.loads(text))
-        folder = RunFolder(directory) if directory else folder_named(file.name)
     elif sites or len(words or ()) != 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
@@ -185,10 +193,10 @@ def up(
         else:  # files that have appeared since are no reason to restart the sites
             experiment = msgspec.structs.replace(experiment, files=earlier.files)
     if is_new and folder.invite.exists():
-        _take_down_earlier(file.name, folder, WantedExport(), as_json)
+        _take_down_earlier(file, folder, as_json)
     wanted = Wanted(file, folder, text, detach, experiment=experiment, repeat=repeat)
-    wanted = replace(wanted, reinvited=reinvited or ())
-    has_folder = folder.invite.exists()
+    wanted = replace(wanted, reinvited=reinvited or (), may_lose_log=may_lose_log)
+    has_folder = bool(folder.run_ids)
     model = _fetched_model(file.name) if continues and not has_folder else None
     if not (has_folder or continues):
         note_new_start(file.name)
@@ -196,14 +204,8 @@ def up(
     try:
         _show(launched, as_json, opens)
     except LogLostError as error:
-        if not continues:
-            _confirm_rescue(error, file.name)
-        warn(f"{error}: fetching a site's copy of the model, to go on from that")
-        rescued = next(path for path in numbered(f"{file.name}-rescued") if not path.exists())
-        export = WantedExport(rescued, partial=True, fp32=True)
-        _take_down_earlier(file.name, folder, export, as_json)
-        warn("if the run doesn't start now, repeat this command with --continue")
-        launched = Launch(replace(wanted, earlier_model=_fetched_model(file.name)))
+        _confirm_rescue(error)
+        launched = Launch(replace(launched.wanted, may_lose_log=True))
         _show(launched, as_json, opens)
     _print_result(launched, as_json)
 
@@ -213,7 +215,9 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
         show_run(launched.run(), as_json, launched if opens else None)
     except KeyboardInterrupt:
         what = "goes on at the other sites" if launched.core.has_remote_parts else "is stopped"
-        if launched.core.has_ended:
+        if launched.core.stage == "syncer" and not launched.core.has_ended:
+            warn(f"run {launched.name!r} isn't up yet, and nothing is lost: {REPEAT} to go on")
+        elif launched.core.has_ended:
             warn(f"run {launched.name!r} is over. To fetch its model: {_down(launched)}")
         else:
             warn(f"run {launched.name!r} {what}; {_next(launched)}")
@@ -233,18 +237,19 @@ def _print_result(launched: Launch, as_json: bool) -> None:
             "parts": states,
         }
         print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
-    elif launched.was_over:
-        _warn_of_cut_off(name for name, state in launched.core.states.items() if state.is_cut_off)
-        print(
-            f"run {file.name!r} was already over, so nothing was trained. To train again, as after "
-            "an edit, add --new. With a larger length, --continue trains its model on\n"
-            f"next: {_down(launched)}"
-        )
     elif launched.core.has_ended:
-        how = headline(status) if status.get("phase") == "ended" else "is over"
-        if status.get("bad_fit"):
-            warn(status["bad_fit"])
-        print(f"run {file.name!r} {how}\nnext: {_down(launched)}")
+        has_status = status.get("phase") == "ended"
+        print(f"run {file.name!r} {headline(status) if has_status else 'is over'}")
+        best = best_checkpoint(launched.core.states)
+        for line in summary_lines(status, f"{best[1]} at {best[0]}" if best else ""):
+            print(line)
+        if launched.was_over:
+            _warn_of_cut_off(name for name, site in launched.core.sites.items() if site.is_cut_off)
+            print(
+                "it was already over, so nothing was trained. To train again, as after an "
+                "edit, add --new. With a larger length, --continue trains its model on"
+            )
+        print(f"next: {_down(launched)}")
     else:
         print(f"run {file.name!r} is up; {_next(launched)}")
 
@@ -276,13 +281,13 @@ def _asked_to_continue(name: str, changes: list[str]) -> bool:
     return answer == "c"
 
 
-def _confirm_rescue(error: LogLostError, name: str) -> None:
-    """Raise unless the user wants to give up the log. Its disk may just not be mounted yet."""
-    if _can_ask() and typer.confirm(f"{error}. Go on from a site's copy of the model?", err=True):
+def _confirm_rescue(error: LogLostError) -> None:
+    """Raise unless the user wants to give up the log. Its machine may only be rebooting."""
+    if _can_ask() and typer.confirm(f"{error}. Go on?", err=True):
         return
     raise SettingsError(
-        f"{error}. If you can bring that back, do so and repeat this command. Otherwise add "
-        f"--continue to go on from a site's copy of the model, or fetch it: atoll down {name}"
+        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
+        "or disk back, do that instead"
     ) from error
 
 
@@ -290,12 +295,16 @@ def _can_ask() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _take_down_earlier(name: str, folder: RunFolder, wanted: WantedExport, as_json: bool) -> None:
+def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> None:
     other = invite_at(folder.invite).run
-    if other != name:
+    if other != file.name:
         raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
-    with found_run(name, folder, [], "") as found:
-        take_down(found, wanted, discards=False, as_json=as_json)
+    with closing(Places(file.name, folder)) as places:
+        survey = Survey(places, folder)
+        survey.ask(on for _, on in survey.recorded)
+        survey.give_up_silent(file)
+    with found_run(file.name, folder, [], "") as found:
+        take_down(found, WantedExport(), discards=False, as_json=as_json)
 
 
 def _fetched_model(name: str) -> Path | None:
@@ -338,28 +347,20 @@ def _job_table(corrections: list[str]) -> dict[str, int | str]:
     return table
 
 
-def _file_of(tables: dict[str, Any], sites: list[str], gpus: str) -> str:
+def _file_of(
+    tables: dict[str, Any], sites: list[str], gpus: str, run: str, folder: RunFolder
+) -> str:
     """The run file that says the same as these options."""
     text = tomli_w.dumps({name: table for name, table in tables.items() if table})
-    taken = [SYNCER]
-    for place, _, args in (site.strip().partition(" ") for site in sites):
-        kind_of(place)  # a mistake in it would otherwise show as one in the site's name
-        candidates = names_of(_name_for(place), len(taken) + 1)
-        taken.append(next(candidate for candidate in candidates if candidate not in taken))
-        table = {"name": taken[-1], "on": place, "args": args.strip(), "gpus": gpus}
-        given = {key: value for key, value in table.items() if value}
-        text += f"\n[[site]]\n{tomli_w.dumps(given)}"
+    given = [(on, args.strip()) for on, _, args in (site.strip().partition(" ") for site in sites)]
+    for on, _ in given:
+        kind_of(on)  # a mistake in it would otherwise show as one in the site's name
+    with closing(Places(run, folder)) as places:
+        names = Survey(places, folder).names_for(given)
+    for name, (on, args) in zip(names, given, strict=True):
+        table = {"name": name, "on": on, "args": args, "gpus": gpus}
+        text += f"\n[[site]]\n{tomli_w.dumps({key: table[key] for key in table if table[key]})}"
     return text
-
-
-def _name_for(place: str) -> str:
-    """A site is named after its machine, cluster or cloud: "box" for ssh://me@box.lab.org:22."""
-    kind, _, target = place.partition("://")
-    first_login = target.partition("/")[0].partition(",")[0]
-    host = first_login.rpartition("@")[2].partition(":")[0]
-    if not host[:1].isdigit():  # an IP address stays whole
-        host = host.partition(".")[0]
-    return "-".join(re.findall(r"[A-Za-z0-9]+", host[:30])) or kind
 
 
 def _folder_of(path: Path) -> RunFolder | None:

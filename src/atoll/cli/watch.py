@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 import time
 import webbrowser
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 from tempfile import mkdtemp
@@ -17,12 +18,23 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, as_argument, figures, headline, next_step, truncated
+from atoll.cli.headline import (
+    COLOURS,
+    as_argument,
+    figures,
+    headline,
+    next_step,
+    summary_lines,
+    truncated,
+)
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
 from atoll.core.settings import SettingsError
+from atoll.launch.overview import looking_at
+from atoll.observe.account import account_in
 from atoll.observe.page import saved
 from atoll.observe.status import LearnerStatus, Status
+from atoll.runs.run_folder import RunFolder
 from atoll.runs.watcher import Poll, Watcher, history_of, page_address, watcher_at
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
@@ -48,14 +60,23 @@ def watch(
 
     This is read-only. It exits when the run ends, or on Ctrl-C.
     """
-    watcher = watcher_at(run)
-    if save is not None:
-        save_page(watcher, save)
-        return
-    if opens:
-        open_page(watcher, run)
-    name = watcher.invite.run
-    polls = islice(_polls(watcher, max(0.1, every_s)), 1 if once else None)
+    with ExitStack() as stack:
+        if RunFolder(run).places.exists():
+            onlooker = stack.enter_context(looking_at(RunFolder(run)))
+            ask, first, watcher = onlooker.poll, onlooker.poll(), onlooker.watcher
+        else:
+            watcher = watcher_at(run)
+            ask, first = watcher.poll, watcher.poll()
+        if save is not None:
+            save_page(watcher, save)
+            return
+        if opens:
+            open_page(watcher, run)
+        polls = islice(_polls(first, ask, max(0.1, every_s)), 1 if once else None)
+        _show(polls, watcher.invite.run, run, once, as_json)
+
+
+def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool) -> None:
     if as_json:
         for poll in polls:
             print_json(summary(poll, name))
@@ -76,17 +97,16 @@ def watch(
     if not (poll.answers or is_over(poll)):  # only with --once
         raise typer.Exit(1)
     if is_over(poll) and not as_json:
-        print(next_step(run))
+        print(*summary_lines(poll.status), next_step(run), sep="\n")
 
 
-def _polls(watcher: Watcher, every_s: float) -> Iterator[Poll]:
-    """Poll the status until the run has ended."""
-    while True:
-        poll = watcher.poll()
-        yield poll
-        if is_over(poll):
-            return
+def _polls(poll: Poll, ask: Callable[[], Poll], every_s: float) -> Iterator[Poll]:
+    """This poll, and further ones until the run has ended."""
+    yield poll
+    while not is_over(poll):
         time.sleep(every_s)
+        poll = ask()
+        yield poll
 
 
 def save_page(watcher: Watcher, file: Path) -> None:
@@ -115,11 +135,16 @@ def is_over(poll: Poll) -> bool:
     return poll.status.get("phase") == "ended"
 
 
+def _has_verdict(poll: Poll) -> bool:
+    """Whether the run's places have said why its syncer is silent."""
+    return poll.status.get("health", {}).get("state") == "unknown"
+
+
 def summary(poll: Poll, name: str) -> dict[str, Any]:
     """The document that `--json` prints: the last known status, and whether it is current."""
     status = poll.status
     health = status.get("health", {})
-    if not poll.answers and not is_over(poll):
+    if not (poll.answers or is_over(poll) or _has_verdict(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
     return {
         **status,
@@ -145,7 +170,7 @@ def _learner(learner: LearnerStatus) -> dict[str, Any]:
 
 def first_line(poll: Poll, name: str, run: Path) -> str:
     """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
-    if poll.answers or is_over(poll):
+    if poll.answers or is_over(poll) or (_has_verdict(poll) and not poll.is_store_at_fault):
         # The syncer's advice says RUN where a command needs the run.
         return f"run '{name}' {headline(poll.status)}".replace(" RUN ", f" {as_argument(run)} ")
     if poll.is_store_at_fault:
@@ -167,22 +192,21 @@ def view(poll: Poll, name: str, run: Path) -> Group:
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    if "tally" in poll.status and not is_over(poll):
+    if "tally" in poll.status and not (is_over(poll) or _has_verdict(poll)):
         parts += [truncated(line) for line in figures(poll.status)]
         parts.append(_learners(poll.status))
     return Group(*parts)
 
 
 def _learners(status: Status) -> Table:
-    num_fragments = len(status["fragments"])
-    table = Table(box=None, pad_edge=False)
+    account, table = account_in(status), Table(box=None, pad_edge=False)
     unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
-    for heading in ("site", "state", "step", unit, "s/step", "loss", "fragments merged"):
+    for heading in ("site", "state", "step", unit, "s/step", "loss", "share"):
         table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
         state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))
         tokens, pace = f"{learner['tokens']:,}", f"{learner['pace_s']:.2f}"
-        merged_in = f"{learner['merged_in']} of {num_fragments}"
+        share = f"{account.share_of(name):.0%}" if name in account.sites else ""
         loss = f"{learner['figures']['loss']:.3f}" if "loss" in learner["figures"] else ""
-        table.add_row(name, state, str(learner["step"]), tokens, pace, loss, merged_in)
+        table.add_row(name, state, str(learner["step"]), tokens, pace, loss, share)
     return table

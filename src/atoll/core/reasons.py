@@ -15,6 +15,9 @@ taken its name. `LIFE_OVER`: the syncer ended its life while it was still traini
 for a new one.
 """
 
+STALLED, HUNG = "stalled", "hung"
+"""A site's work doesn't count (`syncer/stalls.py`). A restart may only cure the second."""
+
 OLD_COPY = "old_copy"
 """The syncer lacks versions that the learner has seen."""
 

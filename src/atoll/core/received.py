@@ -20,6 +20,8 @@ class Received(NamedTuple):
     """The keyed checksum of that sample; empty if there is none yet."""
     stream_row: int = 0
     """How far the site has read in its stream, if it has one (`syncer/seats.py`)."""
+    skipped: int = 0
+    """How many steps in a row a GradScaler has skipped (`syncer/stalls.py`)."""
 
 
 NOTHING = Received()

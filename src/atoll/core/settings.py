@@ -234,7 +234,10 @@ class RunSettings:
     By default, shares follow the data's size if that is known, and are otherwise equal."""
     max_held_s: float = 3600.0
     """With unlike data, the run ends if the model has had to wait this long for a site. It is also
-    the longest wait for a site's evaluation at the run's end."""
+    the longest that a site may take to evaluate or save, or for its first steps."""
+    patience_s: float = 1800.0
+    """A site is stopped if it has taken no step for this long, or none of its work was merged. Slow
+    steps and long rounds add to that. If no other site is training, the run ends with an error."""
     start: StartSetting = "auto"
     """Whether the model is `new` or `pretrained`, if Atoll guesses wrong. Only read when the run
     starts."""
@@ -250,6 +253,9 @@ class RunSettings:
     done_before: float = 0.0
     """How far the earlier run had come whose model this run continues, from 0 to 1. `atoll up` sets
     it. With 1, the earlier run was complete, and this run has its whole length."""
+    training_before: str = ""
+    """What kind of training the earlier run was, so that this one merges alike. `atoll up` sets
+    it."""
     initialise_s: float = field(default=120.0, metadata=INTERNAL)
     """Minimum wait for the next fragment of version 0 before asking another learner."""
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
@@ -431,7 +437,8 @@ def _check_run(run: RunSettings) -> None:
             f"a budget of {run.budget:,} {run.unit} is too large: set it to at most "
             f"{LARGEST_BUDGET:,}, and end the run with `atoll down`"
         )
-    for name, seconds in (("max_away_s", run.max_away_s), ("max_held_s", run.max_held_s)):
+    for name in ("max_away_s", "max_held_s", "patience_s"):
+        seconds = getattr(run, name)
         if not 0 < seconds < math.inf:
             raise SettingsError(f"{name} = {seconds!r} must be a number of seconds above 0")
     if run.rate_factor != "auto" and not 1 <= run.rate_factor <= LARGEST_FACTOR:

@@ -157,6 +157,7 @@ class AtollCallback(Callback):
     ) -> None:
         """End any pause for evaluation or saving, and count the batch's tokens."""
         self._site.begin_batch(batch)
+        self._note_best(trainer)  # Lightning saves after all other callbacks
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch |= self._site.is_last_batch
 
     def on_train_batch_end(
@@ -223,7 +224,14 @@ class AtollCallback(Callback):
         """Send the remaining work, and leave."""
         self._changes.close()
         trainer.val_check_batch = self._val_check_batch
+        self._note_best(trainer)
         self._site.close()
+
+    def _note_best(self, trainer: Trainer) -> None:
+        saver: Any = trainer.checkpoint_callback
+        score = getattr(saver, "best_model_score", None)  # only a ModelCheckpoint has one
+        if score is not None:
+            self._site.note_best(saver.best_model_path, -score if saver.mode == "max" else score)
 
 
 def check_names(trainer: Trainer) -> None:

@@ -196,6 +196,14 @@ class AtollCallback(TrainerCallback):
         if control.should_evaluate or control.should_save or may_load_best:
             self._site.pause("evaluation" if control.should_evaluate else "saving")
 
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
+    ) -> None:
+        """Tell the run which checkpoint is the best."""
+        if state.best_model_checkpoint and state.best_metric is not None:
+            loss = -state.best_metric if args.greater_is_better else state.best_metric
+            self._site.note_best(state.best_model_checkpoint, loss)
+
     def on_log(
         self,
         args: TrainingArguments,

@@ -87,6 +87,7 @@ class Site:
         """Whether the dealer finds the training loader by itself."""
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         self._is_over = False
+        self._best = ""
 
     @property
     def has_joined(self) -> bool:
@@ -289,6 +290,15 @@ class Site:
         pause, self._pause = self._pause, None
         if pause is not None:
             pause.close()
+
+    def note_best(self, path: str, loss: Scalar) -> None:
+        """Say which of the trainer's checkpoints is its best so far, for the run's summary. The
+        sites' checkpoints are compared by `loss`, so negate a score that should be high.
+        """
+        if path != self._best and math.isfinite(float(loss)):
+            inside = os.path.relpath(path)
+            site.tell("best", f"{float(loss)} {path if inside.startswith('..') else inside}")
+        self._best = path
 
     @property
     def epoch(self) -> float | None:

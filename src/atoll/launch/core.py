@@ -26,11 +26,13 @@ from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
 from atoll.launch.advice import REPEAT, under_up
 from atoll.launch.engines import USE_BUCKET
+from atoll.launch.verdict import OLD_S, UNKNOWN, as_unknown, with_mending
 from atoll.node.part import Part, PartState
 from atoll.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
 from atoll.observe.status import Status
 from atoll.runs.sites import HERE, SYNCER
 
+POLL_S = 0.25
 CALM = 5
 """Once all sites have joined, places are asked this many times less often."""
 ANSWER_S = 60.0
@@ -57,6 +59,8 @@ class Answers:
     states: Mapping[str, Mapping[str, PartState]] = field(default_factory=dict)
     errors: Mapping[str, str] = field(default_factory=dict)
     """Each place that was asked is in one of these two."""
+    silent_s: float = 0.0
+    """For how long the syncer hasn't answered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +144,14 @@ class LaunchCore:
         """The state of each site."""
         return {name: self.state_of(name) for name in self.parts if name != SYNCER}
 
+    @property
+    def answering(self) -> dict[str, PartState]:
+        """The states of the parts whose places have answered when they were last asked."""
+        names = (
+            name for name, part in self.parts.items() if part.table.on not in self._failing_since_s
+        )
+        return {name: self.state_of(name) for name in names}
+
     def state_of(self, name: str) -> PartState:
         """What was last seen of a part."""
         return self.states.get(name, NOT_THERE)
@@ -168,7 +180,8 @@ class LaunchCore:
         if self.stage == "syncer":
             on = self.parts[SYNCER].table.on
             pauses_s = {on: pauses_s[on]}
-        calm = CALM if self.stage == "following" and not self.has_ended else 1
+        is_well = not self.status.get("missing") and not self._is_unknown
+        calm = CALM if self.stage == "following" and is_well and not self.has_ended else 1
         return [
             on
             for on, pause_s in pauses_s.items()
@@ -182,6 +195,9 @@ class LaunchCore:
         # A syncer that is starting may have left the status of an earlier end.
         if self.stage != "syncer" or not seen.why_silent or self.has_ended:
             actions += self._take_status(seen.status)
+            if seen.silent_s > OLD_S and not self.has_ended:
+                on = self.parts[SYNCER].table.on
+                self.status = as_unknown(self.status, self.answering, on, self.repeat)
         answered = [name for name, part in self.parts.items() if part.table.on in seen.states]
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(seen, SYNCER in answered)]
@@ -197,6 +213,7 @@ class LaunchCore:
         """The syncer can't know that we are starting a site again, or that a command outlives its
         loop. It would report an outage.
         """
+        status = with_mending(status, self.answering, self.repeat)
         missing = set(status.get("missing", ()))
         is_our_doing = bool(missing) and missing.issubset(self.starting)
         have_loops_ended = status.get("is_deserted") and not status.get("is_abandoned")
@@ -204,18 +221,20 @@ class LaunchCore:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
         elif have_loops_ended and status["phase"] == TRAINING and self._has_site_left():
             status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
-        elif "health" in status:
-            status["health"]["why"] = under_up(status["health"]["why"], self.repeat)
         self.status = status or self.status
-        if status.get("merging"):
-            yield from self._once(status["merging"], Show("run", status["merging"]))
+        if why := status.get("merging_why"):
+            kind = "a new model" if status["merges_as_new"] else "a fine-tune"
+            yield from self._once(why, Show("run", f"is merged as {kind}: {why}"))
         yield from self._warn(SYNCER, status.get("warnings", ()))
         yield from self._warn("run", status.get("late_loops", ()))
         for at, kind, who, what in status.get("events", ()):
             is_expected = who in self.starting if who else is_our_doing or have_loops_ended
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 name = SYNCER if kind == "restarted" else who or "run"
-                yield Show(name, what.removeprefix("the syncer "))
+                if missing and kind == status["health"]["state"]:  # it may be mending itself
+                    yield Show(name, f"{kind}: {status['health']['why']}")
+                else:
+                    yield Show(name, what.removeprefix("the syncer "))
             self.last_event_at = max(self.last_event_at, at)
 
     def _take_states(self, seen: Answers) -> Iterator[Action]:
@@ -235,7 +254,8 @@ class LaunchCore:
             if state.phase == "waiting" and self.state_of(name).phase != "waiting":
                 yield Show(name, f"is waiting {state.why}")
             self.states[name] = state
-            yield from self._warn(name, state.node.warnings)
+            if state.stamp in ("", part.stamp):  # otherwise it is about to be replaced
+                yield from self._warn(name, state.node.warnings)
 
     def _warn(self, name: str, warnings: Collection[str]) -> Iterator[Action]:
         for warning in warnings:
@@ -253,6 +273,10 @@ class LaunchCore:
 
     def _has_site_left(self) -> bool:
         return any(state.is_active or state.phase == "over" for state in self.sites.values())
+
+    @property
+    def _is_unknown(self) -> bool:
+        return self.status.get("health", {}).get("state") == UNKNOWN
 
     def _is_silent(self, name: str) -> bool:
         return self.parts[name].table.on in self._silent
@@ -319,6 +343,11 @@ class LaunchCore:
         for name in self.sites:
             was_active = before.get(name, NOT_THERE).is_active
             yield from self._tend_site(name, was_active, is_fresh=name in answered)
+        in_sight = [state for name, state in self.sites.items() if not self._is_silent(name)]
+        have_all_stopped = bool(in_sight) and not any(state.is_active for state in in_sight)
+        if have_all_stopped and self._is_silent(SYNCER) and self._is_unknown:
+            why = self.status["health"]["why"]
+            yield Fail("", f"no site that answers is running any more, and there is {why}")
         # A machine that is away may come back, but after the run's end that no longer matters.
         is_idle = not any(
             state.is_active and not (self.has_ended and self._is_silent(name))
@@ -359,11 +388,11 @@ class LaunchCore:
             return
         trained = [name for name, state in sites.items() if state.node.has_stepped]
         failed = [name for name in trained if sites[name].phase == "failed"]
+        if failure := self.status.get("failure"):
+            yield Fail("", f"{failure}. `atoll down {run}` still fetches the model")
         if failed and not finished:
             fix = f"see `atoll logs {run} {failed[0]}`. `atoll down {run}` still fetches the model"
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
-        if dropped := self.status.get("dropped_work"):
-            yield Fail("", f"{dropped}. `atoll down {run}` still fetches the model")
         self.stage = "over"
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough

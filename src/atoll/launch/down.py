@@ -20,23 +20,35 @@ from typing import TYPE_CHECKING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
-from atoll.launch.core import ANSWER_S
+from atoll.launch.core import ANSWER_S, POLL_S
 from atoll.launch.earlier_model import NOTE, RECEIPT, earlier_export, leave_note
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.experiment import saved_experiment
 from atoll.launch.found_run import FoundRun
-from atoll.launch.outputs import LOG_LINES, Node, OutputFolder, nodes_of, numbered, remove_part
+from atoll.launch.outputs import (
+    LOG_LINES,
+    Node,
+    OutputFolder,
+    nodes_of,
+    numbered,
+    path_at_home,
+    remove_part,
+)
 from atoll.launch.parts import about, at_once
+from atoll.launch.relay import end_relay, start_relay
 from atoll.launch.site_news import SEARCHED_LINES, own_last_lines
-from atoll.launch.up import POLL_S
+from atoll.launch.survey import Survey
+from atoll.launch.verdict import best_checkpoint
 from atoll.links import LinkError
 from atoll.node.part import PartState
 from atoll.observe.page import SiteOutput, saved
+from atoll.observe.page.history import Past
+from atoll.observe.status import Status
 from atoll.protocol import AccessError
 from atoll.protocol.invite import Invite
 from atoll.protocol.passes import Role
 from atoll.runs.run_folder import refuse_taken
-from atoll.runs.sites import SYNCER
+from atoll.runs.sites import HERE, SYNCER
 from atoll.runs.watcher import (
     Poll,
     RefusedHereError,
@@ -117,12 +129,17 @@ class Teardown:
     """Where the user's files are that were neither fetched nor deleted."""
     cut_off: list[str] = field(default_factory=list)
     """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
+    status: Status = field(default_factory=Status)
+    """The run's last one, if its log could be read."""
+    best: str = ""
+    """Where the trainer's best checkpoint is, if it keeps one."""
 
     def __post_init__(self) -> None:
         self._stopped: set[tuple[str, str]] = set()
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The folders of each part, by its name and place."""
         self._printed: dict[str, SiteOutput] = {}
+        self._past = Past()
 
     @property
     def is_partial(self) -> bool:
@@ -145,6 +162,7 @@ class Teardown:
         run, invite = self.run, self.run.invite()
         if run.is_by_hand:
             run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
+        output = self._output_folder()
         try:
             if invite is not None and invite.pass_.allows(Role.OPERATOR):
                 with self._noting_problems():
@@ -153,8 +171,8 @@ class Teardown:
                     elif not discards:
                         self._end_in_order(invite)
             if not discards and not self.problems:
-                output = OutputFolder(run.name, invite.run_id if invite else "", self.say)
                 self._fetch(output, wanted)
+            self._clear_left_off(None if discards else output)
         except KeyboardInterrupt:
             self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
             raise
@@ -162,6 +180,28 @@ class Teardown:
             self._stop_all()
         if not self.problems:
             self._delete(invite)
+
+    def rescue(self, out: Path) -> None:
+        """Stop the run, and only fetch its exact weights. Raises EngineError."""
+        self._stop_all()
+        self._fetch_model(self._output_folder(), WantedExport(out, partial=True, fp32=True))
+
+    def _output_folder(self) -> OutputFolder:
+        invite = self.run.invite()
+        run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
+        return OutputFolder(self.run.name, run_ids[0], self.say)
+
+    def _clear_left_off(self, output: OutputFolder | None) -> None:
+        """Machines that the user has given up may have come back."""
+        survey = Survey(self.run.places, self.run.folder)
+        survey.ask([*(part.on for part in survey.unremoved())])
+        survey.found |= self.run.found
+        for part in survey.unremoved():
+            if part.on in survey.silent:
+                self.kept.append(f"{part.name} was left off, and {part.on} still doesn't answer")
+                continue
+            with self.run.noting(part.on):
+                self.kept += survey.remove(part, output)
 
     def stop(self) -> Poll:
         """Only end the run and stop its parts. Returns the syncer's last status."""
@@ -191,6 +231,7 @@ class Teardown:
         syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
         if syncer is not None and syncer.phase == "running":
             self.say("ending the run")
+            start_relay(run.folder)  # this machine may have been off
             with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
                 poll = _await_end(watcher, self._is_pointless_to_wait)
         with suppress(EngineError):
@@ -279,6 +320,9 @@ class Teardown:
         self._stop(is_syncer=True)
         with self._noting_problems():
             self._fetch_files(output)
+        if self._past.status:
+            with self._noting_problems():
+                output.save("page.html", saved(self._past, self._printed, self.best))
         self.output = output.root if output.root.exists() else None
 
     def _save_passing_logs(self, output: OutputFolder) -> None:
@@ -319,8 +363,7 @@ class Teardown:
                 self._export(found.parameters, output, wanted)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
-            if found.past.status:
-                output.save("page.html", saved(found.past, self._printed))
+            self._past, self.status = found.past, found.past.status
         if run.folder.places.exists() and not self.problems:
             run.folder.was_fetched.touch()
 
@@ -336,23 +379,36 @@ class Teardown:
         out = wanted.out or next(free)
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, wanted.base, wanted.partial)
-        output.save(RECEIPT, leave_note(out, parameters, what))
+        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_id))
         self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:
+        states, places = {}, {}
         for name, (on, _) in self.run.parts().items():
             if (name, on) in self._stopped:
                 with about(name, on):
                     self._nodes[name, on] = nodes_of(self.run.places[on], name)
-                    if self.run.state_now(name, on).is_cut_off:
-                        self.cut_off.append(name)
-        output.fetch(list(self._nodes.values()))
+                    states[name], places[name] = self.run.state_now(name, on), on
+        self.cut_off = [name for name, state in states.items() if state.is_cut_off]
+        best = best_checkpoint(states)
+        inside = path_at_home(*best) if best else None
+        output.fetch(list(self._nodes.values()), inside)
+        if best and inside:
+            name, path = best
+            self.best = path if places[name] == HERE else f"{path} at {name}"
+            if (
+                not inside.is_absolute()
+                and ".." not in inside.parts
+                and (output.root / inside).exists()
+            ):
+                self.best = str(output.root / inside)
 
     # ------------------------------------------------------------ delete
 
     def _delete(self, invite: Invite | None) -> None:
         run = self.run
         self.say("removing what Atoll has made")
+        end_relay(run.folder)
         # In turn, because places with one home directory have the same folders. The place from
         # which the files were fetched comes first.
         sites = sorted(self._parts(is_syncer=False), key=lambda part: part not in self._nodes)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -39,6 +39,8 @@ class EarlierRun(msgspec.Struct, frozen=True):
     merges_as_new: bool
     layout: dict[str, Any]
     files: ModelFiles
+    run_id: str = ""
+    training: str = ""
 
 
 class _Origin(msgspec.Struct, frozen=True):
@@ -59,7 +61,7 @@ class Receipt(msgspec.Struct, frozen=True):
     """The digest of each file, as it was verified."""
 
 
-def leave_note(model: Path, parameters: Parameters, what: str) -> str:
+def leave_note(model: Path, parameters: Parameters, what: str, run_id: str) -> str:
     """Make it possible to continue from the export in this folder. Returns the receipt's text."""
     note = EarlierRun(
         run=parameters.run,
@@ -68,6 +70,8 @@ def leave_note(model: Path, parameters: Parameters, what: str) -> str:
         merges_as_new=parameters.merges_as_new,
         layout=parameters.layout.to_dict(),
         files=parameters.files,
+        run_id=run_id,
+        training=parameters.training,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
     names = [str(path.relative_to(model)) for path in model.rglob("*") if path.is_file()]
@@ -162,6 +166,13 @@ def last_fetched(run: str) -> Path | None:
                 f"it again. To go on from the earlier {models[newest_at]} instead, delete {mark}"
             )
     return models.get(newest_at)
+
+
+def fetched_from(run_ids: Collection[str]) -> Path | None:
+    """The last model in this folder that was fetched from a run with one of these IDs."""
+    notes = {path.parent: note_in(path.parent) for path in Path().glob(f"*/{NOTE}")}
+    models = {note.fetched_at: model for model, note in notes.items() if note.run_id in run_ids}
+    return models[max(models)] if models else None
 
 
 def _receipts_of(run: str) -> dict[Path, Receipt]:

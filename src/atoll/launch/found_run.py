@@ -9,7 +9,7 @@ these too. A place that doesn't answer is noted, and isn't an error.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
@@ -18,7 +18,8 @@ from atoll.core.settings import SettingsError
 from atoll.launch.engines.answers import operators_invite
 from atoll.launch.engines.calls import EngineError, printable
 from atoll.launch.parts import Places, at_once
-from atoll.launch.wanted import recorded_places
+from atoll.launch.reach import reaching
+from atoll.launch.survey import left_off_in, recorded_places
 from atoll.links.endpoint import find_invite
 from atoll.node.part import Part, PartState
 from atoll.protocol.invite import Invite
@@ -42,21 +43,28 @@ class FoundRun:
 
     def __post_init__(self) -> None:
         self.places = Places(self.name, self.folder)
-        self._recorded = recorded_places(self.folder)
+        self._recorded: list[tuple[str, str]] = []
         self._of_others: set[tuple[str, str]] = set()
         """The names and places of parts that were found, but aren't this run's."""
-        self.syncer_on = dict(self._recorded).get(SYNCER, "")
+        self.syncer_on = ""
 
     def find(self, known: Iterable[str]) -> None:
-        """Look at these places, and at those that `atoll up` has recorded."""
+        """Look at these places, and at those that `atoll up` has recorded. This can be repeated."""
+        self.found, self.left, self._recorded = {}, {}, recorded_places(self.folder)
         at_once(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
-        self._find_syncer()
-        run_id = self.folder.run_id or (self.syncer.run_id if self.syncer else "")
+        given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
+        gone = {on for name, on in self._recorded if on in self.left and (name, on) in given_up}
+        self._recorded = [(name, on) for name, on in self._recorded if on not in gone]
+        self.left = {on: why for on, why in self.left.items() if on not in gone}
+        self.syncer_on = dict(self._recorded).get(SYNCER, "")
+        if self.syncer_on or not gone:
+            self._find_syncer()
+        run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
         recorded_at = {on for _, on in self._recorded}
         for on, states in self.found.items():
             for name, state in list(states.items()):
                 is_stranger = on in recorded_at and (name, on) not in self._recorded
-                if is_stranger or (run_id and state.is_of_other_run(run_id)):
+                if is_stranger or (run_ids and state.is_of_other_run(run_ids)):
                     del states[name]
                     self._of_others.add((name, on))
         if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
@@ -84,6 +92,8 @@ class FoundRun:
         # Places with one home folder all have a copy.
         on = max(copies, key=lambda on: copies[on].table.on == on)
         part = copies[on]
+        if part.run_id in self.folder.earlier_ids:
+            return  # from before the run lost its log
         if self.folder.run_id not in ("", part.run_id):
             raise SettingsError(
                 f"the run {self.name!r} on {on} isn't the one in {self.folder.root}. To end it "
@@ -111,6 +121,10 @@ class FoundRun:
                 if name not in found or state.is_active:
                     found[name] = (on, state)
         return found
+
+    def states(self) -> dict[str, PartState]:
+        """The same without the places."""
+        return {name: state for name, (_, state) in self.parts().items()}
 
     def names_at(self, on: str) -> list[str]:
         """The parts that are, or should be, at a place."""
@@ -149,15 +163,13 @@ class FoundRun:
             )
         return invite
 
-    @contextmanager
-    def reaching(self, invite: Invite) -> Iterator[Watcher]:
+    def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
         """A context in which this machine can talk to the syncer."""
-        with ExitStack() as stack:
-            if not invite.store and self.syncer is not None:
-                address = stack.enter_context(self.places[self.syncer_on].reach(self.syncer.port))
-                invite = replace(invite, addresses=(address,))
-            is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
-            yield Watcher(invite, self.folder.blobs() if is_log_here and not invite.store else None)
+        if self.syncer is not None:
+            return reaching(self.places[self.syncer_on], self.syncer, invite)
+        is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
+        blobs = self.folder.blobs() if is_log_here and not invite.store else None
+        return nullcontext(Watcher(invite, blobs))
 
 
 @contextmanager

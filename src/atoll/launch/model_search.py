@@ -24,14 +24,15 @@ import msgspec
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import INITIAL
-from atoll.launch.core import ANSWER_S, START_S
+from atoll.launch.core import ANSWER_S, POLL_S, START_S
 from atoll.launch.engines.answers import PartFile
-from atoll.launch.engines.calls import EngineError, last_line
+from atoll.launch.engines.calls import EngineError, NoModelError, last_line
 from atoll.launch.engines.part_files import PartFiles
 from atoll.launch.found_run import FoundRun
 from atoll.launch.parts import about
 from atoll.launch.site_news import NUM_LINES
-from atoll.launch.up import POLL_S, has_lost_log
+from atoll.launch.survey import has_lost_log
+from atoll.launch.verdict import last_heard, shown_time
 from atoll.node.part import Part, syncers_store
 from atoll.observe.page.history import Past, load_history
 from atoll.protocol.invite import Invite
@@ -91,26 +92,30 @@ class ModelSearch:
                 self.parameters,
                 share_done=self.past.status.get("share_done", 1.0),
                 merges_as_new=self.past.status.get("merges_as_new", False),
+                training=self.past.status.get("training", ""),
             )
             return
         if run.syncer is None and run.folder.was_fetched.exists():
             return  # an earlier `down` may have removed the syncer, and left a site that was away
-        where = run.syncer_on or run.folder.root
-        why_not = self.log_error or f"the run's log wasn't found on {where} (is its disk mounted?)"
+        why_not = f"the run's log wasn't found on {run.syncer_on} (is its disk mounted?)"
+        why_not = self.log_error or (why_not if run.syncer_on else "its machine is gone")
         # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
         has_seen_all = True
         for copy in copies:
             try:
-                self.parameters = self._read_copy(copy, invite)
+                parameters = self._read_copy(copy, invite)
             except (EngineError, NotPublishedError) as error:
                 self.say(f"can't use the copy of the model at {copy.site}: {error}")
                 if isinstance(error, EngineError):
                     has_seen_all = False
                 continue
-            when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copy.saved_s))
+            heard = last_heard(run.states())
+            self.parameters = replace(
+                parameters, merges_as_new=heard.merges_as_new, training=heard.training
+            )
             self.say(f"the syncer has no model to give: {why_not}")
-            self.say(f"using the copy that {copy.site} saved at {when}")
+            self.say(f"using the copy that {copy.site} saved on {shown_time(copy.saved_s)}")
             return
         if not has_seen_all:
             raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
@@ -121,7 +126,7 @@ class ModelSearch:
         if not run.syncer_on and any(run.found.values()):
             raise EngineError("can't find the syncer: name its place with --site")
         if copies or run.syncer is not None or run.folder.has_run.exists():
-            raise EngineError(f"{why_not}, and no site has a whole copy of the model")
+            raise NoModelError(f"the syncer has no model ({why_not}), and no site has a whole copy")
 
     # ------------------------------------------------------------ the syncer's log
 

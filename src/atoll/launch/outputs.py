@@ -13,6 +13,8 @@ machine, and the user is told where. These aren't fetched:
 * Large files of all sites but one, because all have the same model.
 * Large files in checkpoints, except in the best one, or else the newest.
 * What doesn't fit on this machine's disk, or would replace a different file here.
+
+A checkpoint is only of use as a whole. So if one of its files stays, all of them do.
 """
 
 from __future__ import annotations
@@ -89,13 +91,33 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
         for files in engine.files(name):
             files.delete_fetched([LOG])
     for node in nodes or ():
-        node.files.delete_fetched(file.path for file in node.fetched)
+        staying = {
+            _whole_of(path) for file, path in node.written.items() if file not in node.fetched
+        }
+        node.files.delete_fetched(
+            file.path for file in node.fetched if _whole_of(node.written[file]) not in staying
+        )
     sentences = []
     for folder, left in engine.remove(name):
         largest = printable(str(max(left, key=lambda file: file.num_bytes).path))
         what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
-        sentences.append(f"left {what} ({_size(left)}) in {folder} on {engine.on}")
+        sentence = f"left {what} ({_size(left)}) in {folder} on {engine.on}"
+        if any(CHECKPOINT.search(str(file.path)) for file in left):
+            sentence += ". Its checkpoints are whole there, but not here"
+        if command := engine.how_to_copy(folder):
+            sentence += f". To get them: {command}"
+        sentences.append(sentence)
     return sentences
+
+
+def _whole_of(path: PurePosixPath) -> PurePosixPath:
+    """The folder whose files belong together with this one."""
+    return _checkpoint_of(path) or path.parent
+
+
+def path_at_home(label: str, path: str) -> PurePosixPath:
+    """Where the output folder gets a path that a site's command has named."""
+    return _path_at_home(label, PurePosixPath(os.path.normpath(WORKING_FOLDER / path)))
 
 
 class OutputFolder:
@@ -120,8 +142,10 @@ class OutputFolder:
             self._create()
             write_whole(self.root / name, text)
 
-    def fetch(self, parts: Sequence[Sequence[Node]]) -> None:
-        """Download the parts' logs and files. Raises EngineError and OSError."""
+    def fetch(self, parts: Sequence[Sequence[Node]], best: PurePosixPath | None = None) -> None:
+        """Download the parts' logs and files. `best` is the run's best checkpoint in this folder.
+        Raises EngineError and OSError.
+        """
         nodes = [node for of_part in parts for node in of_part]
         for node in nodes:
             logs = [file for file in node.written if file.path == LOG]
@@ -137,6 +161,11 @@ class OutputFolder:
             large = _large_files(node)
             self._download(
                 node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
+            )
+        for node in nodes:
+            due = (file for file in _large_files(node) if file not in node.fetched)
+            self._download(
+                node, [file for file in due if best and node.written[file].is_relative_to(best)]
             )
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:

@@ -1,28 +1,79 @@
-"""What `atoll ls` knows about a run. Nothing here changes the run, or starts anything."""
+"""How a run is doing, for `atoll watch` and `atoll ls`. Nothing here changes the run."""
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from atoll.core.reasons import ENDED
+from atoll.launch.core import POLL_S
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.found_run import FoundRun, found_run
-from atoll.launch.up import POLL_S
-from atoll.node.part import syncers_store
+from atoll.launch.reach import read_saved_status
+from atoll.launch.verdict import UNKNOWN, as_unknown, with_mending
 from atoll.node.tunnel import CONNECT_S
 from atoll.observe.page.history import load_history
-from atoll.observe.status import Status, load_status
-from atoll.protocol.invite import Invite
+from atoll.observe.status import Status
 from atoll.runs.run_folder import RunFolder, invite_at
 from atoll.runs.sites import HERE, SYNCER
-from atoll.runs.watcher import Poll, RefusedHereError
-from atoll.store.interface import Blobs
-from atoll.store.log.documents import HISTORY, STATUS
-from atoll.store.places import store_at
+from atoll.runs.watcher import Poll, RefusedHereError, Watcher
+
+ASK_AGAIN_S = 15.0
+"""While something is wrong, the places are asked this often."""
+REPEAT_UP = "repeat `atoll up`"
+
+
+class Onlooker:
+    """Follows a run of `atoll up` through its places. See `looking_at`."""
+
+    def __init__(self, run: FoundRun, stack: ExitStack) -> None:
+        self.run, self._stack = run, stack
+        self.watcher = Watcher(invite_at(run.folder.root))
+        self._reached_on = ""
+        self._asked_s = time.monotonic()
+
+    def poll(self) -> Poll:
+        """The status, with the verdict of `verdict.py`. This may take some seconds."""
+        poll = self._ask_syncer()
+        is_wrong = not poll.answers or poll.status.get("missing")
+        if is_wrong and time.monotonic() > self._asked_s + ASK_AGAIN_S:
+            self.run.find([])
+            self._asked_s = time.monotonic()
+        states = self.run.states()
+        if poll.answers or poll.status.get("phase") == ENDED:
+            return replace(poll, status=with_mending(poll.status, states, REPEAT_UP))
+        return replace(poll, status=as_unknown(poll.status, states, self.run.syncer_on, REPEAT_UP))
+
+    def _ask_syncer(self) -> Poll:
+        run, on = self.run, self.run.syncer_on
+        syncer, tunnel_s = run.states().get(SYNCER), 0
+        try:
+            if self._reached_on != on and (syncer or self.watcher.invite.store):
+                self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
+                self._reached_on = on
+                is_tunnel = syncer and syncer.is_active and on != HERE and not self.watcher.blobs
+                tunnel_s = 2 * CONNECT_S if is_tunnel else 0
+            if not self._reached_on:
+                return Poll({}, run.left.get(on, "its syncer isn't there"))
+            if syncer and not syncer.is_active and self.watcher.blobs is None:
+                read_saved_status(self.watcher, run.places[on], self._stack)
+            poll = self.watcher.poll()
+            while not poll.answers and poll.silent_s < tunnel_s:
+                time.sleep(POLL_S)
+                poll = self.watcher.poll()
+        except (EngineError, RefusedHereError) as error:
+            return Poll({}, str(error))
+        return poll
+
+
+@contextmanager
+def looking_at(folder: RunFolder) -> Iterator[Onlooker]:
+    """Reach a run as `atoll up` does."""
+    with found_run(invite_at(folder.root).run, folder, [], "") as run, ExitStack() as stack:
+        yield Onlooker(run, stack)
 
 
 @dataclass(frozen=True)
@@ -32,7 +83,7 @@ class Overview:
     name: str
     folder: Path
     state: str
-    """The run's health while its syncer answers. Otherwise "finished", "off" or "unknown"."""
+    """The run's health, or "off" if it isn't over, and nothing of it is running."""
     status: Status
     """The newest one that can be had. It may be empty."""
     running: list[str]
@@ -42,54 +93,24 @@ class Overview:
 
 def overview_of(folder: RunFolder) -> Overview:
     """Ask the run's places and its syncer."""
-    invite = invite_at(folder.root)
-    with found_run(invite.run, folder, [], "") as run:
-        poll = _poll(run, invite)
-        status = poll.status if poll.answers else _saved_status(run, invite)
-        running = [name for name, (_, state) in run.parts().items() if state.is_active]
-    if run.is_by_hand and poll.answers:
-        learners = status.get("learners", {})
-        running = [SYNCER, *(name for name in learners if learners[name]["connected"])]
-    if poll.answers:
-        state = status["health"]["state"]
-    elif status.get("phase") == ENDED:
-        state = "finished"
-    else:
-        state = "unknown" if running or run.left else "off"
-    return Overview(invite.run, folder.root, state, status, running, run.left)
+    if not folder.places.exists():
+        return _started_by_hand(folder)
+    with looking_at(folder) as onlooker:
+        status, run = onlooker.poll().status, onlooker.run
+    running = [name for name, state in run.states().items() if state.is_active]
+    state = status["health"]["state"]
+    if state == UNKNOWN and not (running or run.left):
+        state = "off"
+    return Overview(run.name, folder.root, state, status, running, run.left)
 
 
-def _poll(run: FoundRun, invite: Invite) -> Poll:
-    parts = run.parts()
-    if not (run.is_by_hand or (SYNCER in parts and parts[SYNCER][1].is_active)):
-        return Poll({}, "its syncer isn't running")
-    tunnel_s = 0 if run.syncer_on in ("", HERE) else 2 * CONNECT_S
-    try:
-        with run.reaching(invite) as watcher:
-            poll = watcher.poll()
-            while not poll.answers and poll.silent_s < tunnel_s:
-                time.sleep(POLL_S)
-                poll = watcher.poll()
-    except (EngineError, RefusedHereError) as error:
-        return Poll({}, str(error))
-    return poll
-
-
-def _saved_status(run: FoundRun, invite: Invite) -> Status:
-    """What the syncer has last saved, if this machine can get at its disk."""
-    if invite.store or run.syncer_on in ("", HERE):
-        return _status_in(run.folder.blobs())
-    if run.syncer_on in run.left:
-        return {}
-    log = syncers_store(invite.run, invite.run_id)
-    documents = [log / "doc" / name for name in (STATUS, HISTORY)]
-    with suppress(EngineError), TemporaryDirectory() as copy:
-        for node in run.places[run.syncer_on].files(SYNCER):
-            files = [file for file in node.listed() if file.path.parent in documents]
-            node.download({file: Path(copy, file.path.relative_to(log)) for file in files})
-        return _status_in(store_at(copy))
-    return {}
-
-
-def _status_in(blobs: Blobs) -> Status:
-    return load_history(blobs).status or load_status(blobs)
+def _started_by_hand(folder: RunFolder) -> Overview:
+    invite, blobs = invite_at(folder.root), folder.blobs()
+    poll = Poll({}, "another run's syncer has its address")
+    with suppress(RefusedHereError):
+        poll = Watcher(invite, blobs).poll()
+    status = poll.status or load_history(blobs).status
+    learners = status.get("learners", {})
+    running = [SYNCER, *(name for name in learners if learners[name]["connected"])]
+    state = status["health"]["state"] if poll.status else "off"
+    return Overview(invite.run, folder.root, state, status, running if poll.answers else [], {})

@@ -22,16 +22,18 @@ from atoll.core.marks import UNMARKED, divided
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
 from atoll.launch.engines.calls import EngineError
+from atoll.launch.package import brought_for
 from atoll.node.part import Part, SshTunnel
 from atoll.node.tunnel import new_key, public_key
 from atoll.protocol.addresses import Address, is_loopback, parse_address
-from atoll.protocol.invite import Invite, read_invite, text_of, write_invite
+from atoll.protocol.invite import Invite, invite_in, read_invite, text_of, write_invite
 from atoll.protocol.passes import Role
 from atoll.protocol.private import write_private
 from atoll.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.runs.run_file import read_run_file, to_plain
 from atoll.runs.run_folder import LOOPBACK, RunFolder
 from atoll.runs.sites import HERE, SitesFile, SiteTable
+from atoll.store.places import is_bucket
 from atoll.syncer.settings import SyncerSettings
 from atoll.threads import thread_pool
 
@@ -75,15 +77,22 @@ def about(names: str, on: str) -> Iterator[None]:
         raise EngineError(f"{names} ({on}): {error}", error.output) from error
 
 
-def syncer_table(file: SitesFile, places: Places, earlier_on: str) -> SiteTable:
-    """The syncer's table, with its place. By default it stays where it was, or goes with a site."""
+def hosts_for_syncer(file: SitesFile, places: Places) -> list[SiteTable]:
+    """The sites with which the syncer may go, the best first."""
     # This machine comes last, as it may be switched off.
     hosts = [site for site in file.sites if file.launch.at or not site.spot] or list(file.sites)
     hosts.sort(key=lambda site: (site.spot, site.on == HERE, not places[site.on].takes_tunnels))
-    table = file.syncer
-    on = table.on or earlier_on or places[hosts[0].on].syncer_on
-    table = replace(table, on=on)
-    host = next((site for site in hosts if places[site.on].syncer_on == on), None)
+    return hosts
+
+
+def _host_at(on: str, file: SitesFile, places: Places) -> SiteTable | None:
+    hosts = hosts_for_syncer(file, places)
+    return next((site for site in hosts if places[site.on].syncer_on == on), None)
+
+
+def syncer_table(file: SitesFile, places: Places, on: str) -> SiteTable:
+    """The table of a syncer at this place. Raises SettingsError."""
+    table, host = replace(file.syncer, on=on), _host_at(on, file, places)
     if host:
         # It needs Atoll installed in the same way as that site.
         setup = host.setup if table.setup == file.launch.setup else table.setup
@@ -91,28 +100,24 @@ def syncer_table(file: SitesFile, places: Places, earlier_on: str) -> SiteTable:
         table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
         table = replace(table, spot=table.spot or (host.spot and places[on].is_always_paid))
         table = replace(table, options=table.options or places[on].syncer_options(host.options))
-    if not file.launch.at:
-        if table.spot or not places[on].has_lasting_disk:
-            raise SettingsError(
-                f"the syncer ({on}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
-                "or set [syncer] on to a machine that stays"
-            )
-        if earlier_on and on != earlier_on:
-            raise SettingsError(
-                f"the run's log is on {earlier_on}, so the syncer can't move: restore [syncer] on"
-            )
+    if not file.launch.at and (table.spot or not places[on].has_lasting_disk):
+        raise SettingsError(
+            f"the syncer ({on}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
+            "or set [syncer] on to a machine that stays"
+        )
     return table
 
 
 def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
     """The settings with which the syncer counts what the machines cost."""
-    always = [site.price_per_hour for site in file.sites if places[site.on].is_always_paid]
-    others = {
-        site.name: site.price_per_hour
+    prices = {site.name: site.price_per_hour for site in file.sites if site.price_per_hour}
+    always = {
+        site.name: prices.pop(site.name)
         for site in file.sites
-        if site.price_per_hour and not places[site.on].is_always_paid
+        if site.name in prices and places[site.on].is_always_paid
     }
-    return {"price_per_hour": file.syncer.price_per_hour + sum(always), "site_prices": others}
+    total = file.syncer.price_per_hour + sum(always.values())
+    return {"price_per_hour": total, "machine_prices": always, "site_prices": prices}
 
 
 def bare_parts(
@@ -133,7 +138,11 @@ def bare_parts(
         command, marks = divided("" if table is syncer else table.command, run.protocol.M)
         if marks != UNMARKED:
             command, env[MARKS] = shlex.join(shlex.split(command)), marks.to_text()
-        atoll = (sys.executable, "-m", "atoll") if is_here else ("atoll",)
+        atoll = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
+        trainer = (_host_at(table.on, file, places) if table is syncer else table) or SiteTable()
+        brought = (
+            brought_for(trainer.command, is_bucket(file.launch.at)) if engine.has_shell else None
+        )
         table = replace(
             table,
             command=shlex.join([*atoll, "syncer"]) if table is syncer else command,
@@ -144,7 +153,7 @@ def bare_parts(
             price_per_hour=0.0,  # a new price shouldn't restart a site
         )
         part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
-        part = _with(part, port=run.service.port, atoll=atoll)
+        part = _with(part, port=run.service.port, atoll=atoll, brought=brought)
         program, *words = shlex.split(part.table.command) or [""]
         if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
             raise SettingsError(
@@ -197,7 +206,8 @@ def with_keys(
     )
     is_open = bool(syncer.table.address) or is_in_cluster or has_callers
     host = "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
-    paths = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
+    keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
+    paths = (*keys, folder.earlier_account)
     files = {
         str(path.relative_to(folder.root)): path.read_text() for path in paths if path.exists()
     }
@@ -212,6 +222,14 @@ def with_keys(
         tunnel = msgspec.structs.replace(way, key=key) if isinstance(way, SshTunnel) else None
         found.append(_with(part, invite=text_of(own).decode(), tunnel=tunnel))
     return [_with(part, run_id=invite.run_id) for part in found]
+
+
+def relayed(part: Part, port: int) -> Part:
+    """A site that reaches the syncer through the relay, at this port of its own machine."""
+    invite = replace(
+        invite_in(part.invite.encode(), Path(part.name)), addresses=(Address(LOOPBACK, port),)
+    )
+    return _with(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
 
 
 def _own_invite(folder: RunFolder, name: str) -> Invite:

@@ -1,9 +1,11 @@
 """`atoll up`: makes the world match a run file, and follows the run. `core.py` decides.
 
-    check     every place answers, and has room       nothing has changed yet
-    remove    sites that are no longer in the file
-    prepare   copy the working folder, run the setup  nothing runs yet
-    start     the syncer; then the sites, once they are known to reach it
+    survey    what each place has, and where the syncer goes     `survey.py`
+    check     every place answers, and has room                  nothing has changed yet
+    rescue    a site's copy of the model, if the log is lost     only if the user agrees
+    prepare   copy the working folder and Atoll, run the setup   nothing runs yet
+    remove    the parts whose places were left off
+    start     the syncer; then the sites, once they reach it     if need be, with `relay.py`
 
 Repeating this changes nothing. If a new part fails before all sites have taken a step, everything
 that this call has started is stopped again. A run that has merged nothing is then removed as well.
@@ -11,38 +13,40 @@ that this call has started is stopped again. A run that has merged nothing is th
 
 from __future__ import annotations
 
-import json
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import assert_never
+from typing import TypeVar, assert_never
 
 import msgspec
 
+from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
 from atoll.launch import parts as making
 from atoll.launch.advice import under_up
-from atoll.launch.core import Action, Answers, EndRun, Fail, LaunchCore, Show, ToPart
+from atoll.launch.core import POLL_S, Action, Answers, EndRun, Fail, LaunchCore, Show, ToPart
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import Engine
-from atoll.launch.engines.calls import EngineError, last_line, printable
+from atoll.launch.engines.calls import EngineError, SeveralErrors, last_line, printable
 from atoll.launch.engines.cards import described_cards
 from atoll.launch.engines.here import Here
-from atoll.launch.outputs import remove_part
+from atoll.launch.outputs import OutputFolder, remove_part
 from atoll.launch.parts import Places, about, at_once
+from atoll.launch.reach import reaching, read_saved_status
+from atoll.launch.relay import end_relay, saved_relay, set_relay, start_relay
+from atoll.launch.rescue import LogLostError, rescue
 from atoll.launch.site_news import SEARCHED_LINES, crash_in, latest_line, own_last_lines
-from atoll.launch.wanted import Wanted, recorded_places
+from atoll.launch.survey import Survey
+from atoll.launch.wanted import Wanted
 from atoll.launch.work import pack_work
-from atoll.node.part import Part, PartState, syncers_store
+from atoll.node.keeper import UNREACHABLE
+from atoll.node.part import Part, PartState
 from atoll.protocol.invite import Invite, read_invite
 from atoll.protocol.site import MARKS
 from atoll.runs.progress import Incident, Progress
-from atoll.runs.run_folder import (
-    RUNS,
-    invite_at,
-)
+from atoll.runs.run_folder import RUNS, invite_at
 from atoll.runs.sites import HERE, SYNCER
 from atoll.runs.watcher import (
     Poll,
@@ -56,35 +60,23 @@ from atoll.runs.watcher import (
     page_address,
     tell_given_up,
 )
-from atoll.store.disk import write_whole
+from atoll.store.log import documents
 from atoll.store.log.identity import delete_run
-from atoll.store.log.reader import LOG, has_begun
+from atoll.syncer.settings import SyncerSettings
 
-POLL_S = 0.25
+T = TypeVar("T")
 ALREADY_UP = (
     "is already up, so nothing was started. If you have changed something that it should use, add "
     "--continue or --new"
 )
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-
-
-class LogLostError(ValueError):
-    """The syncer's disk has lost the run's log. The sites may still have copies of the model."""
-
-    retryable = False
-
-
-def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
-    """Whether the syncer has run at this place, and its disk no longer has the log."""
-    folder = engine.folder
-    if not folder.has_run.exists():
-        return False
-    if engine.on == HERE:
-        return not has_begun(folder.blobs())
-    nodes = engine.files(SYNCER)
-    if not nodes:  # we can't look at its disk
-        return not has_syncer_part
-    return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
+RELAYED = (
+    "can't reach the syncer, so it connects through this machine, which has to stay on. After a "
+    "reboot, {}"
+)
+STAGES = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
+PHASES = {"waiting": "queued", "over": "finished"}
+"""The user's words for what a site is doing."""
 
 
 class Launch:
@@ -100,9 +92,11 @@ class Launch:
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
         self._prepared: list[Part] = []
+        self._problems: list[EngineError] = []
         self._shown_errors: set[str] = set()
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
+        self._settings: SyncerSettings
 
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident. It may quote another machine."""
@@ -137,9 +131,10 @@ class Launch:
     # ------------------------------------------------------------ starting
 
     def _start(self) -> Iterator[Progress]:
-        core, recorded = self.core, recorded_places(self.folder)
-        work = yield from self._make_parts()
-        yield from self._remove_old_sites()
+        core, survey = self.core, (yield from self._survey())
+        places_before = {on for _, on in survey.recorded}
+        work = self._pack_work() if core.has_remote_parts else None
+        self._write_folder(survey)
         self._tie()
         due, syncer = core.due(), core.parts[SYNCER]
         if syncer not in due and core.has_ended:
@@ -149,12 +144,16 @@ class Launch:
             yield self._doing(f"copying and setting up: {_names(due)}")
             self._prepared = due
             self._prepare_all(due, work)
-        if syncer not in due and {*syncer.places} != {on for _, on in recorded}:
-            self._prepare([syncer], None)
+        self._raise_problems()
+        yield from self._remove_left_off(survey)
+        if syncer not in due and {*syncer.places} != places_before:
+            self._prepare(syncer, None)
 
         yield self._doing("starting the syncer")
         self.began_s, core.last_event_at = time.monotonic(), time.time()
         if syncer in due:
+            if self.wanted.store:
+                documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
             self._restart(syncer)
         yield from self._await_syncer()
         if core.has_ended and not core.continues:
@@ -163,13 +162,39 @@ class Launch:
                 self._engine(SYNCER).stop(SYNCER)
             return
         yield from self._start_sites([part for part in due if part is not syncer])
-        if not due:
+        if not core.started:
             self.say("run", ALREADY_UP)
 
-    def _make_parts(self) -> Generator[Progress, None, bytes | None]:
-        """Check the places, and write the run's folder. Returns the work for other machines."""
+    def _survey(self) -> Generator[Progress, None, Survey]:
+        """Make the parts for the machines that the user has now, and check their places."""
+        wanted, folder = self.wanted, self.folder
+        if folder.run_id in folder.earlier_ids:  # a move was interrupted
+            folder.give_up_id()
+        wanted.check_folder()
+        yield self._doing("checking the sites")
+        survey = Survey(self.places, folder)
+        survey.ask_all(wanted.file)
+        on, why_lost = survey.place_syncer(wanted.file)
+        self._make_parts(survey, on)
+        # For a new run, the other machines are set up even so, to find all problems at once.
+        if not self.core.is_new or SYNCER not in self.core.parts:
+            self._raise_problems()
+        if why_lost:
+            if not wanted.may_lose_log:
+                raise LogLostError(why_lost, self.core.states)
+            yield self._doing(f"{why_lost}: fetching a site's copy of the model")
+            survey.give_up_silent(wanted.file)
+            rescue(self.name, folder, partial(self.say, ""))
+            survey.ask_again()
+            self._make_parts(survey, on)
+            self._raise_problems()
+        self._say_plan(survey, on)
+        return survey
+
+    def _make_parts(self, survey: Survey, syncer_on: str) -> None:
+        """Parts whose places have a problem are left out."""
         wanted, core = self.wanted, self.core
-        run, parts = wanted.settings_and_parts(self.places)
+        self._settings, parts = wanted.settings_and_parts(self.places, syncer_on)
         revoked, secrets = wanted.revoked_sites(), making.secrets_of(wanted.file)
         digest = wanted.experiment.digest if wanted.experiment else ""
         for part in parts:
@@ -178,19 +203,120 @@ class Launch:
         for name in revoked:
             del core.parts[name]
             self.say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
+        places = dict.fromkeys(part.table.on for part in core.parts.values())
+        survey.ask(places)
+        failed = self._noting_problems(lambda on: self._check(survey, on), places)
+        core.parts = {
+            name: part for name, part in core.parts.items() if part.table.on not in failed
+        }
+
+    def _check(self, survey: Survey, on: str) -> None:
+        """Check a place, and note what runs there."""
+        parts = [part for part in self.core.parts.values() if part.table.on == on]
+        with about(_names([part for part in parts if not part.is_syncer] or parts), on):
+            if on in survey.silent:
+                raise survey.silent[on]
+            self.core.parts.update({part.name: part for part in self.places[on].check(parts)})
+            found = survey.found[on]
+            if any(state.is_of_other_run(self.folder.run_ids) for state in found.values()):
+                raise EngineError(
+                    f"a run named {self.name!r} is already up there, but its folder isn't "
+                    f"{self.folder.root}: pass that with --dir, use another name, or end that run "
+                    f"with `atoll down {self.name} --site {on}`"
+                )
+        self.core.states |= {part.name: found[part.name] for part in parts if part.name in found}
+
+    def _noting_problems(self, function: Callable[[T], None], items: Collection[T]) -> list[T]:
+        """Call a function for all items at once. Returns those for which it has failed."""
+
+        def attempt(item: T) -> EngineError | None:
+            try:
+                function(item)
+            except EngineError as error:
+                return error
+            return None
+
+        errors = at_once(attempt, items)
+        self._problems += filter(None, errors)
+        return [item for item, error in zip(items, errors, strict=True) if error]
+
+    def _raise_problems(self) -> None:
+        if len(self._problems) == 1:
+            raise self._problems[0]
+        for error in self._problems:
+            if error.output.strip().count("\n"):  # the last line is in the table
+                self.say(str(error).partition(" (")[0], "has printed:", crash_in(error.output, ""))
+        if self._problems:
+            raise SeveralErrors(self._problems)
+
+    def _say_plan(self, survey: Survey, on: str) -> None:
+        parts, before = self.core.parts.values(), dict(survey.recorded).get(SYNCER, on)
         marked = {part.table.command: part.name for part in parts if MARKS in part.table.env}
         if marked:  # with `{site}`, they differ
             command, name = next(iter(marked.items()))
             self.say(name if len(marked) > 1 else "each site", "runs this command:", command)
-        yield self._doing("checking the sites")
-        at_once(self._check, dict.fromkeys(part.table.on for part in core.parts.values()))
-        parts = list(core.parts.values())
+        if self._problems:
+            names = ", ".join(str(error).partition(" (")[0] for error in self._problems)
+            self.say(names, "can't start. The other machines are checked too, before we say why")
+        if before != on:
+            self.say(SYNCER, f"moves from {before} to {on}")
+        elif on not in (HERE, *survey.named_in(self.wanted.file)):
+            self.say(SYNCER, f"stays on {on}, which has the run's model: keep that machine")
+
+    def _write_folder(self, survey: Survey) -> None:
+        """Bring the run's folder up to date, and give the parts their keys."""
+        core, parts = self.core, list(self.core.parts.values())
         ways = making.ways_of(parts, self.places)
-        work = self._pack_work() if core.has_remote_parts else None
-        wanted.write_folder(run, core.parts[SYNCER], core.has_remote_parts)
-        parts = making.with_keys(parts, ways, self.places[parts[0].table.on])
-        core.parts = {part.name: wanted.adapt(part) for part in parts}
-        return work
+        self.wanted.write_folder(self._settings, parts[0], core.has_remote_parts)
+        for name, on in survey.record([(part.name, part.table.on) for part in parts]):
+            if name != SYNCER:
+                self.say(name, f"is left off, and {on} doesn't answer: the run goes on without it")
+        places = tuple(dict.fromkeys(on for _, on in survey.recorded))
+        parts[0] = msgspec.structs.replace(parts[0], places=places)
+        parts = making.with_keys(parts, ways, self._engine(SYNCER))
+        core.parts = {part.name: self.wanted.adapt(part) for part in parts}
+        relay = saved_relay(self.folder)
+        if relay is not None:
+            self._relay(
+                [on for on in relay.places if on in places and relay.syncer_on == places[0]]
+            )
+
+    def _relay(self, places: list[str]) -> None:
+        """Have the sites at these places reach the syncer through this machine."""
+        if not places:
+            end_relay(self.folder)
+            return
+        port = set_relay(self.folder, self.core.parts[SYNCER], places, self.places).port
+        for name, part in self.core.parts.items():
+            if part.table.on in places and not (part.is_syncer or part.is_relayed):
+                self.core.parts[name] = making.relayed(part, port)
+                self.say(name, RELAYED.format(self.wanted.repeat))
+
+    def _connect(self, sites: list[Part]) -> list[Part]:
+        """See to it that these sites and the missing ones reach the syncer. Returns all that have
+        to be started now.
+        """
+        core, syncer, due = self.core, self.core.parts[SYNCER], {part.name for part in sites}
+        in_doubt = {*due, *core.status.get("missing", ())}
+        start_relay(self.folder)
+        failed = self._noting_problems(
+            self._probe, [name for name in core.sites if name in in_doubt]
+        )
+        can_relay = syncer.table.on == HERE or self._engine(SYNCER).takes_tunnels
+        may_help = all(UNREACHABLE in str(error) for error in self._problems)
+        if failed and can_relay and may_help and not (syncer.has_store or syncer.table.address):
+            self._problems.clear()
+            before = [name for name, part in core.parts.items() if part.is_relayed]
+            self._relay(sorted({self._engine(name).on for name in (*before, *failed)}))
+            start_relay(self.folder)
+            changed = [
+                part for part in core.parts.values() if part.is_relayed and part.name not in before
+            ]
+            self._prepare_all(changed, None)
+            self._noting_problems(self._probe, failed)
+            due |= {part.name for part in changed}
+        self._raise_problems()
+        return [part for part in core.parts.values() if part.name in due]
 
     def _start_sites(self, sites: list[Part]) -> Iterator[Progress]:
         assert self._watcher is not None
@@ -201,7 +327,7 @@ class Launch:
             for part in sites:  # or the syncer may stop while they start
                 with suppress(RefusedHereError):  # this one hadn't given up
                     ask_to_retire(invite, part.name)
-        at_once(self._probe, sites)
+        sites = self._connect(sites)
         at_once(self._restart, sites)
         self._show_cards(sites)
         self.core.await_sites(time.monotonic())
@@ -217,11 +343,11 @@ class Launch:
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""
-        if not self.folder.earlier_model.exists():
+        model = self.wanted.model_to_send
+        if model is None:
             return
         from atoll.launch.sent_model import send_model  # deferred: torch takes seconds
 
-        model = Path(self.folder.earlier_model.read_text(encoding="utf-8"))
         done = note_in(model).share_done
         where = f"at {done:.0%} of its length" if done < 1 else "for its whole length"
         self.say("run", f"goes on from {model.name}, {where}")
@@ -240,47 +366,22 @@ class Launch:
             )
         return work.packed
 
-    def _check(self, on: str) -> None:
-        """Check a place, and look at what runs there."""
-        parts = [part for part in self.core.parts.values() if part.table.on == on]
-        engine = self.places[on]
-        with about(_names(parts), on):
-            self.core.parts.update({part.name: part for part in engine.check(parts)})
-            found = engine.states()
-            if any(state.is_of_other_run(self.folder.run_id) for state in found.values()):
-                raise EngineError(
-                    f"a run named {self.name!r} is already up there, but its folder isn't "
-                    f"{self.folder.root}: pass that with --dir, use another name, or end that run "
-                    f"with `atoll down {self.name} --site {on}`"
-                )
-            has_log_there = (SYNCER, on) in recorded_places(self.folder) and not self.wanted.store
-            if has_log_there and has_lost_log(engine, has_syncer_part=SYNCER in found):
-                raise LogLostError(f"the syncer's disk ({on}) no longer has the run's log")
-        self.core.states.update(
-            {part.name: found[part.name] for part in parts if part.name in found}
-        )
-
-    def _remove_old_sites(self) -> Iterator[Progress]:
-        """Remove the parts that the file no longer has, and record the places of the others."""
-        wanted = [(part.name, part.table.on) for part in self.core.parts.values()]
-        left = []
-        for name, on in recorded_places(self.folder):
-            if (name, on) in wanted:
+    def _remove_left_off(self, survey: Survey) -> Iterator[Progress]:
+        """Those that don't answer are tried again by the next `up`, and by `down`."""
+        output = OutputFolder(self.name, self.folder.run_ids[0], partial(self.say, ""))
+        for part in survey.unremoved():
+            if part.on in survey.silent:
                 continue
-            yield self._doing(f"removing {name}")
+            yield self._doing(f"removing {part.name} from {part.on}")
             try:
-                state = self.places[on].states().get(name, PartState("stopped"))
-                if not state.is_of_other_run(self.folder.run_id):
-                    self.places[on].stop(name)
-                    self._remove(name, on)
-                self.core.states.pop(name, None)
-                self.say(name, f"is removed from {on}")
+                sentences = survey.remove(part, output)
             except EngineError as error:
-                left.append((name, on))
-                self.say(name, f"can't be removed from {on}, and may still cost money: {error}")
-        places = tuple(dict.fromkeys(on for _, on in (*left, *wanted)))
-        self.core.parts[SYNCER] = msgspec.structs.replace(self.core.parts[SYNCER], places=places)
-        write_whole(self.folder.places, json.dumps([*left, *wanted]))
+                self.say(part.name, f"can't be removed from {part.on}, and may cost money: {error}")
+                continue
+            has_files = (output.root / f"{part.name}.log").exists()
+            where = f". Its log and its files are in {output.root}" if has_files else ""
+            for sentence in (f"is removed from {part.on}{where}", *sentences):
+                self.say(part.name, sentence)
 
     def _remove(self, name: str, on: str) -> None:
         for sentence in remove_part(self.places[on], name):
@@ -298,22 +399,27 @@ class Launch:
                 delete_file(path)
 
     def _prepare_all(self, parts: list[Part], work: bytes | None) -> None:
-        """In turn at each place, and the syncer first: two setups may install into one folder."""
-        self._prepare([part for part in parts if part.is_syncer], work)
-        by_place: dict[str, list[Part]] = {}
+        """In turn at each machine, because two setups may install into one folder."""
+        by_machine: dict[str, list[Part]] = {}
         for part in parts:
-            if not part.is_syncer:
-                by_place.setdefault(part.table.on, []).append(part)
-        at_once(lambda sites: self._prepare(sites, work), by_place.values())
+            by_machine.setdefault(self.places[part.table.on].syncer_on, []).append(part)
 
-    def _prepare(self, parts: list[Part], work: bytes | None) -> None:
-        for part in parts:
-            with about(part.name, part.table.on):
-                self.places[part.table.on].prepare(part, work)
+        def prepare(there: list[Part]) -> None:
+            for part in sorted(there, key=lambda part: part.is_syncer):  # an error names a site
+                self._prepare(part, work)
 
-    def _probe(self, part: Part) -> None:
+        # Machines may also share a home folder, so the first one is alone.
+        machines = list(by_machine.values())
+        self._noting_problems(prepare, machines[:1])
+        self._noting_problems(prepare, machines[1:])
+
+    def _prepare(self, part: Part, work: bytes | None) -> None:
         with about(part.name, part.table.on):
-            self.places[part.table.on].probe(part)
+            self.places[part.table.on].prepare(part, work)
+
+    def _probe(self, name: str) -> None:
+        with about(name, self._engine(name).on):
+            self._engine(name).probe(self.core.parts[name])
 
     def _restart(self, part: Part) -> None:
         engine = self.places[part.table.on]
@@ -330,11 +436,10 @@ class Launch:
 
     def _await_syncer(self) -> Iterator[Progress]:
         syncer, engine = self.core.parts[SYNCER], self._engine(SYNCER)
-        invite = invite_at(self.folder.root)
-        if not (invite.store or syncer.table.address):
-            address = self._stack.enter_context(engine.reach(syncer.port))
-            invite = replace(invite, addresses=(address,))
-        self._watcher = Watcher(invite, self.folder.blobs() if engine.on == HERE else None)
+        self._watcher = self._stack.enter_context(
+            reaching(engine, syncer, invite_at(self.folder.root))
+        )
+        invite = self._watcher.invite
         try:
             yield from self._follow()
         except UnknownInviteError as error:  # our own syncer would accept the run's secret
@@ -375,9 +480,8 @@ class Launch:
         has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
         done += [attempt(stop, part) for part in started if part.is_syncer]
         # Otherwise the next `up` would begin with an untrained model.
-        has_model = (
-            has_merged and not self.core.was_stopped
-        ) or self.wanted.earlier_model is not None
+        goes_on = self.wanted.earlier_model is not None or bool(self.folder.earlier_ids)
+        has_model = goes_on or (has_merged and not self.core.was_stopped)
         if self.core.is_new and self.folder.invite.exists():
             if not has_model and all(done):
                 done = [attempt(self._remove, part) for part in self._prepared]
@@ -387,6 +491,7 @@ class Launch:
                     f"is stopped: {self.wanted.repeat}, or `atoll down {self.name}`",
                 )
             else:
+                end_relay(self.folder)
                 if self.wanted.store:
                     delete_run(self.wanted.store, self.folder.run_id)
                 self.folder.delete()
@@ -412,6 +517,7 @@ class Launch:
             for action in core.handle(self._look()):
                 self._carry_out(action)
             progress.status = core.status
+            progress.parts = {name: _doing_of(core.answering.get(name)) for name in core.sites}
             progress.running = sum(site.phase == "running" for site in core.sites.values())
             for name in progress.last_lines.keys() - core.starting.keys():
                 del progress.last_lines[name]
@@ -421,15 +527,24 @@ class Launch:
             time.sleep(POLL_S)
 
     def _look(self) -> Answers:
-        poll = self._watcher.poll() if self._watcher else Poll({}, "it has exited")
+        poll = self._poll()
         pauses_s = {self._engine(name).on: self._engine(name).poll_s for name in self.core.parts}
-        states, errors = {}, {}
-        for on in self.core.places_to_ask(time.monotonic(), pauses_s):
-            try:
-                states[on] = self.places[on].states()
-            except EngineError as error:
-                errors[on] = str(error)
-        return Answers(time.monotonic(), poll.status, poll.why, states, errors)
+        survey = Survey(self.places, self.folder)
+        survey.ask(self.core.places_to_ask(time.monotonic(), pauses_s))
+        errors = {on: str(error) for on, error in survey.silent.items()}
+        return Answers(time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s)
+
+    def _poll(self) -> Poll:
+        """The run may have ended while this machine was offline, or before this command."""
+        engine = self._engine(SYNCER)
+        if self._watcher is None:
+            invite, is_here = invite_at(self.folder.root), engine.on == HERE
+            self._watcher = Watcher(invite, self.folder.blobs() if is_here else None)
+        has_missed_end = self.core.has_ended and self.core.status.get("phase") != ENDED
+        if has_missed_end and self._watcher.blobs is None:
+            with suppress(EngineError):
+                read_saved_status(self._watcher, engine, self._stack)
+        return self._watcher.poll()
 
     def _carry_out(self, action: Action) -> None:
         match action:
@@ -497,6 +612,14 @@ class Launch:
 
     def _engine(self, name: str) -> Engine:
         return self.places[self.core.parts[name].table.on]
+
+
+def _doing_of(state: PartState | None) -> str:
+    if state is None:
+        return "no answer"
+    if state.phase == "running":
+        return STAGES.get(state.node.stage, state.node.stage)
+    return PHASES.get(state.phase, state.phase)
 
 
 def _names(parts: list[Part]) -> str:

@@ -5,7 +5,6 @@ The run's folder on this machine holds its keys, and `up/places.json` with the p
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,6 +17,7 @@ from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import USE_BUCKET
 from atoll.launch.experiment import Experiment
 from atoll.launch.parts import Places
+from atoll.launch.survey import recorded_places
 from atoll.node.part import Part
 from atoll.protocol.addresses import Address, parse_address
 from atoll.protocol.invite import Invite, read_invite
@@ -31,21 +31,13 @@ from atoll.runs.run_folder import (
     invite_at,
     refuse_taken,
 )
-from atoll.runs.sites import HERE, SYNCER, SitesFile
+from atoll.runs.sites import SYNCER, SitesFile
 from atoll.runs.watcher import (
     has_syncer,
 )
 from atoll.store.disk import write_whole
-from atoll.store.log.reader import has_begun
 from atoll.store.places import checked_place, is_bucket
 from atoll.syncer.settings import SyncerSettings
-
-
-def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
-    """The name and the place of each part that `up` may have started."""
-    if not folder.places.exists():
-        return []
-    return [(name, on) for name, on in json.loads(folder.places.read_text(encoding="utf-8"))]
 
 
 @dataclass(frozen=True)
@@ -66,6 +58,8 @@ class Wanted:
     """Whether to train on with a changed experiment, even if the run has ended."""
     earlier_model: Path | None = None
     """For a new run: the fetched model that it goes on from."""
+    may_lose_log: bool = False
+    """Whether to go on from a site's copy of the model, if the run's log can't be had."""
     reinvited: Collection[str] = ()
     """Revoked sites that the user wants back."""
     repeat: str = REPEAT
@@ -77,26 +71,30 @@ class Wanted:
         at = self.file.launch.at
         return f"{checked_place(at)}/{self.file.name}" if at else ""
 
+    @property
+    def model_to_send(self) -> Path | None:
+        """The model that the run goes on from, until its syncer has that."""
+        if self.earlier_model is None and self.folder.earlier_model.exists():
+            return Path(self.folder.earlier_model.read_text(encoding="utf-8"))
+        return self.earlier_model
+
     def render(self) -> str:
         """What would be started. This contacts nothing."""
         places = Places(self.file.name, self.folder)
+        first = places[making.hosts_for_syncer(self.file, places)[0].on].syncer_on
+        on = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, first)
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{places[part.table.on].render(part)}"
-            for part in self.settings_and_parts(places)[1]
+            for part in self.settings_and_parts(places, on)[1]
         )
 
-    def settings_and_parts(self, places: Places) -> tuple[SyncerSettings, list[Part]]:
+    def settings_and_parts(
+        self, places: Places, syncer_on: str
+    ) -> tuple[SyncerSettings, list[Part]]:
         """The run's settings and its parts, as far as the file decides them."""
         file, folder = self.file, self.folder
-        if folder.invite.exists():
-            self._check_folder()
-        else:
-            refuse_taken(folder.root, "--dir")
         kept = read_run_file(folder.resolved) if folder.resolved.exists() else None
-        earlier_on = dict(recorded_places(folder)).get(SYNCER, "")
-        if kept and not (earlier_on or self.store) and has_begun(folder.blobs()):
-            earlier_on = HERE  # it was started by hand
-        syncer = making.syncer_table(file, places, earlier_on)
+        syncer = making.syncer_table(file, places, syncer_on)
         port = parse_address(syncer.address).port if syncer.address else free_port()
         prices = making.prices_of(file, places)
         run = file.run_file(kept.protocol.M if kept else 0, **prices)
@@ -115,21 +113,25 @@ class Wanted:
     def _as_continuation(self, run: SyncerSettings, kept: SyncerSettings | None) -> SyncerSettings:
         """Add what a run takes over from the one that it continues. No run file says that."""
         start: StartSetting
-        if self.earlier_model is not None:
-            note = note_in(self.earlier_model)
+        if (model := self.model_to_send) is not None:
+            note = note_in(model)
             # By its weights, the model would now count as pretrained, and learn more slowly.
             start = "new" if note.merges_as_new else "auto"
-            done = note.share_done
+            done, training = note.share_done, note.training
         elif kept is not None and kept.run.done_before:
-            done, start = kept.run.done_before, kept.run.start
+            done, start, training = kept.run.done_before, kept.run.start, kept.run.training_before
         else:
             return run
         if run.run.start != "auto":
             start = run.run.start
-        return run.with_table("run", done_before=done, start=start)
+        return run.with_table("run", done_before=done, start=start, training_before=training)
 
-    def _check_folder(self) -> None:
-        """Raise SettingsError unless this file can continue the run that is in the folder."""
+    def check_folder(self) -> None:
+        """Raise SettingsError unless the folder is free, or this file can continue its run."""
+        if not self.folder.invite.exists():
+            if not self.folder.earlier_ids:
+                refuse_taken(self.folder.root, "--dir")
+            return
         root, invite = self.folder.root, invite_at(self.folder.invite)
         if invite.run != self.file.name:
             raise SettingsError(f"{root} belongs to run {invite.run!r}: use another --dir")

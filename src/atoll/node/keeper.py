@@ -3,7 +3,8 @@
 The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
 once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
 left to end it, and it costs money. So does one that is still loading when the run ends, and one
-whose command hangs after the end. A site that gives up tells the run, so that nobody waits for it.
+whose command is frozen, or hangs after the end. A site that gives up tells the run, so that nobody
+waits for it.
 """
 
 from __future__ import annotations
@@ -18,14 +19,18 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
+
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.node.restarts import Restarts
 from atoll.node.site_job import SiteJob
-from atoll.node.state import StateFile
+from atoll.node.state import Heard, StateFile
 from atoll.node.supervisor import CommandLine, ExitReason, Supervisor
-from atoll.node.tunnel import CONNECT_S, Forward, tunnel_commands
+from atoll.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
+from atoll.observe.account import account_in
+from atoll.observe.status import Status
 from atoll.protocol import site
 from atoll.protocol.addresses import Address
 from atoll.protocol.invite import invite_in, text_of
@@ -33,6 +38,7 @@ from atoll.protocol.private import replace_private
 from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.runs.sites import HERE
 from atoll.runs.watcher import Poll, RefusedHereError, Watcher, tell_given_up
+from atoll.store.disk import write_whole
 from atoll.store.log import OtherRun
 from atoll.threads import exit_on_crash, new_thread
 
@@ -44,6 +50,9 @@ POLL_S, LOADING_POLL_S = 10.0, 2.0
 SAVING_S = 3600.0
 """After the run's end, a command gets this long in any case, and then for as long as it writes."""
 HUNG = "the command was stopped: it had gone quiet without exiting, long after the run's end"
+FROZEN = "the command was stopped: it hadn't answered the run for max_alone_s = {:g}"
+UNREACHABLE = "can't reach the syncer"
+HEARD = "heard.json"
 
 log = logging.getLogger("atoll.run")
 
@@ -54,22 +63,28 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
     own.mkdir(exist_ok=True)
     with ExitStack() as stack:
-        forward, probe_s = None, PROBE_S
+        forward, commands, port = None, [], free_port()
         if part.tunnel is not None:
-            port = free_port()
             commands = tunnel_commands(part.tunnel, (port, part.port), own)
+        elif part.is_relayed:
+            commands = commands_to_relay((port, invite.addresses[0].port))
+        if commands:
             forward = stack.enter_context(Forward(commands))
             invite = replace(invite, addresses=(Address(LOOPBACK, port),))
-            probe_s += 2 * CONNECT_S * len(commands)
+        probe_s = PROBE_S + 2 * CONNECT_S * (len(commands) + part.is_relayed)
 
-        watcher, report = Watcher(invite), StateFile(home)
+        folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
+        checkpoint = folder.of_learner(part.name)
+        watcher, report = Watcher(invite), StateFile(None if only_probe else home)
+        with suppress(OSError, msgspec.DecodeError):  # the machine may have rebooted
+            report.update(heard=msgspec.json.decode((checkpoint / HEARD).read_bytes(), type=Heard))
         while True:
             poll = watcher.poll()
             if poll.answers or poll.status.get("phase") == ENDED:
                 break
             tunnel_why = forward.why_not if forward else ""
             if poll.silent_s > (PROBE_S if tunnel_why else probe_s):
-                why = f"can't reach the syncer ({tunnel_why or poll.why}): {_fix(part)}"
+                why = f"{UNREACHABLE} ({tunnel_why or poll.why}): {_fix(part)}"
                 if only_probe or _is_alone(part, poll):
                     return ExitReason(site.MISTAKE, why)
                 if report.state.stage != "unreachable":
@@ -89,8 +104,6 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
         file = own / "run.invite"
         replace_private(file, text_of(invite))
-        folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
-        checkpoint = folder.of_learner(part.name)
         checkpoint.mkdir(parents=True, exist_ok=True)
         # It may take any time to start, because downloading a large model takes hours.
         line = CommandLine(shlex.split(part.table.command))
@@ -99,7 +112,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         stopped_by_us: list[ExitReason] = []
 
         def stop_if_needless() -> None:
-            stopped_by_us.append(_await_reason_to_stop(part, watcher, report))
+            stopped_by_us.append(_await_reason_to_stop(part, watcher, report, checkpoint))
             os.kill(os.getpid(), signal.SIGTERM)
 
         new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
@@ -115,15 +128,40 @@ def _is_alone(part: Part, poll: Poll) -> bool:
     return 0 < part.max_alone_s < poll.silent_s
 
 
-def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> ExitReason:
+def _remember(status: Status, report: StateFile, folder: Path) -> None:
+    if status.get("merging"):  # until then, the run doesn't know what kind of model it has
+        heard = Heard(
+            progress=status["health"]["progress"],
+            merges_as_new=status["merges_as_new"],
+            training=status["training"],
+            has_whole_loops=status["has_whole_loops"],
+            account=account_in(status),
+        )
+        report.update(heard=heard)
+        with suppress(OSError):
+            write_whole(folder / HEARD, msgspec.json.encode(heard).decode())
+
+
+def _await_reason_to_stop(
+    part: Part, watcher: Watcher, report: StateFile, folder: Path
+) -> ExitReason:
     """Wait until the site only costs money, and say why."""
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
-    going_s = time.monotonic()
+    going_s = present_s = time.monotonic()
     while True:
         try:
             poll = watcher.poll()
         except (RefusedHereError, OtherRun) as error:
             return ExitReason(site.MISTAKE, str(error))
+        _remember(poll.status, report, folder)
+        # A process that holds the interpreter's lock for good sends no reports, so the syncer
+        # can't tell it from one that has died.
+        is_missed = poll.answers and part.name in poll.status.get("missing", ())
+        if not (is_missed and report.state.has_learner):
+            present_s = time.monotonic()
+        if 0 < part.max_alone_s < time.monotonic() - present_s:
+            tell_given_up(watcher.invite, part.name)
+            return ExitReason(site.MISTAKE, FROZEN.format(part.max_alone_s))
         is_loading = report.state.stage != "running"
         if poll.status.get("phase") == ENDED:
             # After `atoll up --continue`, the site's new config may make the run longer.
@@ -138,11 +176,14 @@ def _await_reason_to_stop(part: Part, watcher: Watcher, report: StateFile) -> Ex
             return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
         else:
             going_s = time.monotonic()
-        time.sleep(LOADING_POLL_S if is_loading else usual_pause_s)
+        is_early = is_loading or not poll.status.get("merging")
+        time.sleep(min(LOADING_POLL_S, usual_pause_s) if is_early else usual_pause_s)
 
 
 def _fix(part: Part) -> str:
     if part.has_store:
         return "mount the run's folder here, or name the bucket's keys in [launch] secrets"
+    if part.is_relayed:
+        return "keep the machine on that has run `atoll up`, and let it forward ports to this one"
     way = "allow SSH from here to its machine" if part.tunnel else "open its port"
     return f"{way}, or keep the run in a bucket with [launch] at"

@@ -7,6 +7,8 @@ The engine puts these files into a private folder on each node, and runs `bash s
     secrets.sh    the secret environment variables, which the setup may need
     work.tgz      the working folder
 
+Over SSH and on Slurm, the folder also gets Atoll itself (`bring.py`). Elsewhere the image has it.
+
 Secrets only travel in these files, so they appear in no command line and in no job description.
 The script exits with the codes of `atoll run`, and leaves the last one in the file `ended`.
 While it runs, `state.json` says how it is doing (`state.py`).
@@ -14,9 +16,12 @@ While it runs, `state.json` says how it is doing (`state.py`).
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
+import re
 import shlex
 import zlib
+from collections.abc import Collection
 from pathlib import PurePosixPath
 from typing import Literal, NamedTuple
 
@@ -24,10 +29,10 @@ import msgspec
 from msgspec.structs import replace
 
 from atoll import __version__
-from atoll.deleting import UNPACK_WORK
+from atoll.deleting import PACKAGES, UNPACK_WORK
 from atoll.node.restarts import HEALTHY_S
 from atoll.node.state import NodeState, node_state_in
-from atoll.protocol.site import MISTAKE, UNDER_UP
+from atoll.protocol.site import KEEPS_OFF_HUB, MISTAKE, UNDER_UP
 from atoll.runs.sites import SYNCER, SiteTable
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
@@ -53,6 +58,15 @@ class SshTunnel(msgspec.Struct, frozen=True):
     key: str = ""
 
 
+class Brought(msgspec.Struct, frozen=True):
+    """The Atoll that a part brings along."""
+
+    digest: str
+    requirements: tuple[str, ...]
+    trainer: tuple[str, ...]
+    """See `python_in`. Empty on a machine that only has the syncer."""
+
+
 class Part(msgspec.Struct, frozen=True):
     """Everything that a part's machine has to know. Never print it: it contains secrets."""
 
@@ -67,8 +81,11 @@ class Part(msgspec.Struct, frozen=True):
     secrets: dict[str, str] = {}
     invite: str = ""
     tunnel: SshTunnel | None = None
+    is_relayed: bool = False
+    """Whether the invite's address leads through the user's machine (`launch/relay.py`)."""
     atoll: tuple[str, ...] = ("atoll",)
     """The command that runs Atoll."""
+    brought: Brought | None = None
     healthy_s: float = HEALTHY_S
     """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
     experiment: str = ""
@@ -104,8 +121,17 @@ class Part(msgspec.Struct, frozen=True):
     @property
     def stamp(self) -> str:
         """The run's ID and a hash. If the hash changes, the part has to be restarted."""
-        text = msgspec.json.encode(replace(self, places=(), continues=False), order="sorted")
+        # Losing the site that pushes to the Hub is no reason to restart the next one.
+        env = {name: value for name, value in self.table.env.items() if name != KEEPS_OFF_HUB}
+        table = dataclasses.replace(self.table, env=env)
+        lasting = replace(self, table=table, places=(), continues=False)
+        text = msgspec.json.encode(lasting, order="sorted")
         return f"{self.run_id}-{hashlib.sha256(text).hexdigest()[:10]}"
+
+    @property
+    def placement(self) -> str:
+        """Stands for its place, in a store that the sites can read."""
+        return hashlib.sha256(f"{self.run_id} {self.table.on}".encode()).hexdigest()
 
     @property
     def master_port(self) -> int:
@@ -163,9 +189,9 @@ class PartState(NamedTuple):
             return self.node.has_stepped and bool(self.node.why) and self.node.stage != "running"
         return self.node.has_stepped and self.phase in ("failed", "stopped")
 
-    def is_of_other_run(self, run_id: str) -> bool:
+    def is_of_other_run(self, run_ids: Collection[str]) -> bool:
         """Whether the part belongs to another run, which only has the same name."""
-        return self.stamp.partition("-")[0] not in ("", run_id)
+        return self.stamp.partition("-")[0] not in ("", *run_ids)
 
     @staticmethod
     def of_folder(stamp: str, end: str, node: str) -> PartState:
@@ -190,8 +216,12 @@ def script_of(part: Part) -> str:
     if table.num_gpus and not part.is_syncer:
         exports.append(f"export PET_NPROC_PER_NODE={table.num_gpus}")
     checks = [_VERSION.format(version=__version__)] if atoll == "atoll" else []
+    if part.brought:
+        checks = [f"export PATH=$atoll_home/{PACKAGES}/{part.brought.digest}/bin:$PATH\n"]
     if table.command and not part.is_syncer:
         checks.append(_COMMAND.format(program=shlex.quote(shlex.split(table.command)[0])))
+    if part.brought:
+        checks.append(_bringing(part.brought))
     return _SCRIPT.format(
         part=part,
         unpack=UNPACK_WORK,
@@ -205,6 +235,38 @@ def script_of(part: Part) -> str:
     )
 
 
+def python_in(command: str) -> tuple[str, ...]:
+    """The words that start a command's Python, or else its program, whose first line may say."""
+    words = shlex.split(command)
+    if words[1:2] == ["run"] and PurePosixPath(words[0]).name in _RUNNERS:
+        pythons = [number for number, word in enumerate(words) if _PYTHON.fullmatch(word)]
+        return tuple(words[: pythons[0] + 1]) if pythons else (*words[:2], "python")
+    return tuple(words[:1])
+
+
+def _bringing(brought: Brought) -> str:
+    """Code that finds the trainer's Python, and makes Atoll run in it."""
+    python, find = shlex.join(brought.trainer), ""
+    if not (brought.trainer and _PYTHON.fullmatch(brought.trainer[-1])):
+        python, find = '"$atoll_python"', _FIND_PYTHON.format(program=python or "true")
+    script = f'"$atoll_home/{PACKAGES}/{brought.digest}/atoll/node/bring.py"'
+    arguments = shlex.join(["trainer" if brought.trainer else "alone", *brought.requirements])
+    return find + _BRING.format(command=f"{python} {script} {arguments}")
+
+
+_PYTHON = re.compile(r"(.*/)?python[0-9.]*")
+_RUNNERS = ("uv", "poetry", "pdm", "pipenv", "pixi", "hatch", "conda", "mamba", "micromamba")
+"""With `run`, these programs choose an environment."""
+_FIND_PYTHON = """\
+atoll_python=$(head -c 300 "$(command -v {program})" 2>/dev/null |
+    LC_ALL=C sed -n '1s|^#! *\\(/[^ ]*/python[0-9.]*\\).*|\\1|p')
+[ -n "$atoll_python" ] || atoll_python=$(command -v python3 || command -v python) ||
+    refuse "there is no Python here: let --setup install one, or activate its environment"
+"""
+_BRING = """\
+atoll_code=$({command}) || finish 2
+eval "${{atoll_code##*$'\\n'}}"
+"""
 _VERSION = """\
 found=$(atoll --version 2>&1) ||
     refuse "Atoll isn't installed: let the setup command install it, or activate its environment"
@@ -213,7 +275,7 @@ found=$(atoll --version 2>&1) ||
 """
 _COMMAND = """\
 command -v {program} >/dev/null ||
-    refuse "there is no command" {program} "here: let the setup command install it, or correct it"
+    refuse "there is no command" {program} "here: let the setup install or activate it"
 """
 _SCRIPT = """\
 #!/bin/bash

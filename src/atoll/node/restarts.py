@@ -6,6 +6,7 @@ enough: a site may compile for minutes, and then run out of memory in its second
 Any other command is given up:
 
     after                          if                                     exit code
+    2 crashes at the same step     it wasn't killed                       2
     3 failures in a row            it has never worked, by its own fault  2
     10 failures in a row           a scheduler can try another node       1
     10 failures and an hour        it has to stay on this node            2
@@ -15,7 +16,7 @@ A machine that a part can't leave costs money in any case, so an hour of trying 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from atoll.core.backoff import next_pause_s
 from atoll.protocol.site import MISTAKE
@@ -39,6 +40,8 @@ class FailedStart:
     is_outage: bool = False
     """Whether something that it needs was away. That says nothing about the command."""
     was_killed: bool = False
+    step: int = 0
+    """The step of its own at which it has failed by itself; 0 if it hasn't, or before the first."""
 
 
 @dataclass(slots=True)
@@ -54,6 +57,9 @@ class Restarts:
     pause_s: float = 0.0
     exit_code: int | None = None
     """Set once the command is given up."""
+    repeated_step: int = 0
+    """The step at which it has failed twice, if that is the reason."""
+    _steps: set[int] = field(default_factory=set)
     _may_work: bool = False
     _failing_since_s: float = 0.0
 
@@ -65,7 +71,10 @@ class Restarts:
             self.num_failures, self._failing_since_s = 0, now_s
         self.num_failures += 1
         self._may_work = self._may_work or is_healthy or failure.is_outage
-        self.exit_code = self._exit_code(now_s)
+        if self.healthy_s and failure.step in self._steps:
+            self.repeated_step = failure.step
+        self._steps.add(failure.step)
+        self.exit_code = MISTAKE if self.repeated_step else self._exit_code(now_s)
         if failure.was_killed or self.num_failures == 1:  # waiting cures nothing after a kill
             self.pause_s = FIRST_PAUSE_S
         else:

@@ -72,7 +72,8 @@ class SiteJob:
             "WANDB_RESUME": "allow",
         }
         # Splits, shuffles and sets of labels come out the same at all sites, also without a seed.
-        seed = str(zlib.crc32(self.invite.run_id.encode()))
+        # A run that goes on from a fetched model has another ID, but needs the same held-out rows.
+        seed = str(zlib.crc32(self.invite.run.encode()))
         return {
             **wandb,
             "PYTHONHASHSEED": seed,
@@ -126,6 +127,13 @@ class SiteJob:
         if attempt.has("over"):
             why = f"the run is over, but then the command {attempt.ending}"
             return ExitReason(site.MISTAKE, f"{why}: `atoll export` saves the model")
+        if attempt.last("stalled"):
+            return attempt.as_failure(has_progressed=True, is_outage=False)
+        if attempt.has_finished and attempt.status != 0:
+            if attempt.has("done"):
+                tell_done(self.invite, self.name)
+            why = f"the training has finished, but then the command {attempt.ending}"
+            return ExitReason(site.MISTAKE, f"{why}: see its output above. The run has its work")
         if attempt.status is None:
             why = f"the command hasn't joined within --start-s {self.line.start_s:g}"
             return ExitReason(site.MISTAKE, f"{why}: {self.why_not_joining(attempt)}")

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import fcntl
 import logging
+import math
 import os
 import signal
 import subprocess
@@ -33,13 +34,15 @@ import psutil
 from atoll.core.settings import LEAVE_S
 from atoll.node.activity import OutputWatch, family_of
 from atoll.node.restarts import FailedStart, Restarts
-from atoll.node.state import StateFile
+from atoll.node.state import Best, StateFile
 from atoll.protocol import site
 
 REMIND_S = 45.0
 """When to say that the command hasn't joined yet. The interval then doubles."""
 EXIT_S = 3.0
 """How long the command's processes get to exit, once no learner is left among them."""
+STALLED_S = 10.0
+"""How long a command that the run has stopped gets to exit by itself."""
 POLL_S = 0.1
 WARNINGS_S, MOST_WARNINGS = 2.0, 20
 """How often to look for new warnings while the command trains, and how many to pass on."""
@@ -104,6 +107,12 @@ class Attempt:
         return "joined" in latest.values()
 
     @property
+    def has_finished(self) -> bool:
+        """Whether its training is complete, and it hasn't begun another."""
+        kinds = [event.kind for event in self.events if event.kind in ("stepped", "finished")]
+        return kinds[-1:] == ["finished"]
+
+    @property
     def needed_s(self) -> float:
         """How long its learners need to leave, once they have been told to."""
         return max((float(event.text) for event in self.events if event.kind == "needs"), default=0)
@@ -124,7 +133,9 @@ class Attempt:
     def as_failure(self, has_progressed: bool, is_outage: bool) -> FailedStart:
         """What the rule for restarts needs to know. See `FailedStart`."""
         was_killed = self.status is not None and self.status < 0
-        return FailedStart(self.worked_s, has_progressed, is_outage, was_killed)
+        steps = [int(event.text) for event in self.events if event.kind == "step"]
+        step = steps[0] if steps and self.has_crashed else 0
+        return FailedStart(self.worked_s, has_progressed, is_outage, was_killed, step)
 
 
 class Supervised(Protocol):
@@ -184,6 +195,10 @@ class Supervisor:
         restarts = self._restarts
         restarts.failed(time.monotonic(), failure)
         why = attempt.last("unreachable") or f"the command {attempt.ending}"
+        why = attempt.last("stalled") or why
+        if restarts.repeated_step:
+            why += f", for the second time at step {restarts.repeated_step}: see its output above"
+            return ExitReason(site.MISTAKE, why)
         if restarts.exit_code is not None:
             why += f", and has failed {restarts.num_failures} times in a row: see its output above"
             if attempt.last("unreachable"):
@@ -235,15 +250,18 @@ class Supervisor:
         attempt.events = site.events_in(events)
         new = [event.text for event in attempt.events if event.kind == "warning"]
         warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
-        self._report.update(warnings=warnings[:MOST_WARNINGS])
+        self._report.update(warnings=warnings[:MOST_WARNINGS], has_learner=attempt.has_learner)
+        for event in [event for event in attempt.events if event.kind == "best"][-1:]:
+            score, _, path = event.text.partition(" ")
+            self._report.update(best=Best(float(score), path))
         if attempt.has("stepped"):
             self._report.update(has_stepped=True)
 
     def _watch(
         self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt, start_s: float
     ) -> None:
-        """Wait until the command exits, has to be stopped, or takes too long to begin."""
-        began_s, remind_s = time.monotonic(), REMIND_S
+        """Wait until the command exits, has to be stopped, hangs, or takes too long to begin."""
+        began_s, remind_s, stalled_s = time.monotonic(), REMIND_S, math.inf
         joined_s, read_s = None, 0.0
         output = OutputWatch(process.pid, began_s)
         while not self._is_stopping and process.poll() is None:
@@ -252,6 +270,10 @@ class Supervisor:
             if joined_s is None or took_s > read_s + WARNINGS_S:
                 self._read(events, attempt)
                 read_s = took_s
+                if attempt.last("stalled"):
+                    stalled_s = min(stalled_s, took_s)
+            if took_s > stalled_s + STALLED_S:
+                return
             if time.monotonic() > output.checked_s + ACTIVITY_S:
                 self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
             if joined_s is not None:

@@ -28,6 +28,7 @@ from atoll.threads import exit_on_crash, new_thread
 
 FENCED = 3
 """The syncer's exit code if another one has taken over the run."""
+RUN_HAS_FAILED = 1
 POLL_S = 60.0
 LEAVE_S = 40.0
 """How long it gets to write a last snapshot."""
@@ -61,7 +62,8 @@ class SyncerJob:
     def command(self) -> CommandLine:
         """See `Supervised`."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
-        return CommandLine(words, dict(os.environ), leave_s=LEAVE_S)
+        placement = {site.PLACEMENT: self.part.placement} if self.part.has_store else {}
+        return CommandLine(words, dict(os.environ) | placement, leave_s=LEAVE_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
         """See `Supervised`."""
@@ -78,8 +80,8 @@ class SyncerJob:
             return ExitReason(
                 site.MISTAKE, attempt.last("mistake") or "see the syncer's error above"
             )
-        has_not_failed = attempt.status == 0 or attempt.is_stopped
-        if has_not_failed and not self.part.keeps_serving and self._has_run_ended():
+        has_exited = attempt.status in (0, RUN_HAS_FAILED) or attempt.is_stopped
+        if has_exited and not self.part.keeps_serving and self._has_run_ended():
             return ExitReason(0, "the run is over")
         if attempt.is_stopped and self._is_abandoned():
             return ExitReason(site.MISTAKE, "every site has given up: repeat `atoll up` to go on")

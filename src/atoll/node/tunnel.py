@@ -15,6 +15,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
 from typing import Self
@@ -32,8 +33,16 @@ CONNECT_S = 5
 SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
 WAIT_FOR_STDIN = "cat >/dev/null"
 """What a tunnel's session runs. It ends when the process that opened the tunnel dies."""
+BEAT_S = 5.0
+WAIT_FOR_BEATS = "exec bash -c " + shlex.quote(
+    "while read -rt 30 _; code=$?; ((code == 0)); do :; done; ((code < 128)) || kill $PPID"
+)
+"""The same for a tunnel that listens at the server. If the client goes to sleep, the server would
+keep the port for hours, and refuse the client's next tunnel. So this ends its own connection."""
 PAUSE_S, LONGEST_PAUSE_S = 0.5, 10.0
 ALIAS = "atoll-syncer"
+IGNORING_SIGNALS = ("sh", "-c", 'trap "" TERM INT; exec "$@"', "sh")
+"""Schedulers send SIGTERM to every process, but the learner needs the tunnel to leave."""
 THROUGH_PROXY = (
     f"-oProxyCommand={shlex.quote(sys.executable)} -m atoll.links.proxy %h %p",
     "-oProxyUseFdpass=yes",
@@ -66,14 +75,25 @@ def forwarding(local_port: int, port: int) -> list[str]:
     return ["-oExitOnForwardFailure=yes", "-L", f"{LOOPBACK}:{local_port}:{LOOPBACK}:{port}"]
 
 
+def listening(port: int) -> list[str]:
+    """The options of ssh that forward a port of the server to the same one here."""
+    return ["-oExitOnForwardFailure=yes", "-R", f"{LOOPBACK}:{port}:{LOOPBACK}:{port}"]
+
+
+def commands_to_relay(ports: tuple[int, int]) -> list[list[str]]:
+    """The relay's port is on Slurm's login node. Other sites have it themselves."""
+    login = os.environ.get("SLURM_SUBMIT_HOST")
+    ssh = [*IGNORING_SIGNALS, *SSH, "-oStrictHostKeyChecking=accept-new", *forwarding(*ports)]
+    return [[*ssh, login, WAIT_FOR_STDIN]] if login else []
+
+
 def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> list[list[str]]:
     """The commands that may open a site's tunnel. Writes the files that they need."""
     key, hosts = folder / "tunnel.key", folder / "tunnel.hosts"
     replace_private(key, tunnel.key.encode())
     known = "".join(f"{ALIAS} {line}\n" for line in tunnel.host_keys.splitlines())
     replace_private(hosts, known.encode())
-    # Schedulers send SIGTERM to every process, but the learner needs the tunnel to leave.
-    ssh = ["sh", "-c", 'trap "" TERM INT; exec "$@"', "sh", *SSH, "-F", "none", "-i", str(key)]
+    ssh = [*IGNORING_SIGNALS, *SSH, "-F", "none", "-i", str(key)]
     ssh += ["-oIdentitiesOnly=yes", f"-oHostKeyAlias={ALIAS}", f'-oUserKnownHostsFile="{hosts}"']
     ssh += [f"-oStrictHostKeyChecking={'yes' if known else 'accept-new'}", "-l", tunnel.user]
     jumps: list[list[str]] = [[]]
@@ -115,6 +135,16 @@ class Forward:
         self._closing.set()
         self._thread.join()
 
+    def _beat_until_exit(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stdin is not None
+        os.set_blocking(process.stdin.fileno(), False)  # not every command reads it
+        beat_s = time.monotonic()
+        while not self._closing.wait(PAUSE_S) and process.poll() is None:
+            if time.monotonic() > beat_s + BEAT_S:
+                beat_s = time.monotonic()
+                with suppress(BrokenPipeError):
+                    process.stdin.write(b"\n")
+
     def _keep(self) -> None:
         pause_s = 0.0
         for number, command in cycle(enumerate(self._commands)):
@@ -122,11 +152,10 @@ class Forward:
             with (
                 tempfile.TemporaryFile() as said,
                 subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=said, stderr=said
+                    command, bufsize=0, stdin=subprocess.PIPE, stdout=said, stderr=said
                 ) as process,
             ):
-                while not self._closing.wait(PAUSE_S) and process.poll() is None:
-                    pass
+                self._beat_until_exit(process)
                 process.kill()
                 said.seek(0)
                 lines = said.read().decode(errors="replace").strip().splitlines()

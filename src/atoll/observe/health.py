@@ -23,7 +23,8 @@ DEGRADED = "degraded"
 STOPPED = "stopped"
 ENDING = "ending"
 FINISHED = "finished"
-STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED)
+FAILED = "failed"
+STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED, FAILED)
 
 LATE_PERIODS = 2
 """The run counts as stopped after this many periods without a merge."""
@@ -158,7 +159,9 @@ class Health:
     def _state_of(self, now_s: float, status: Status) -> tuple[str, str]:
         phase, waiting = status["phase"], status["waiting"]
         if phase == ENDED:
-            return FINISHED, status["why"]
+            return (
+                (FAILED, status["failure"]) if status.get("failure") else (FINISHED, status["why"])
+            )
         if waiting and waiting == status["trouble"]:  # nothing can be saved
             return STOPPED, waiting
         if phase == FINISHING:

@@ -87,7 +87,10 @@ class Status(CoreStatus, total=False):
     connections: int
     contributions: dict[str, int]
     merging: str
+    merging_why: str
     merges_as_new: bool
+    training: str
+    """With which the run has begun: a code from `core/scaling.py`."""
     entry: int
     notes: list[str]
     events: list[tuple[float, str, str, str]]
@@ -98,6 +101,8 @@ class Status(CoreStatus, total=False):
     wall_times: dict[str, float]
     cost: float
     price_per_hour: float
+    account: dict[str, Any]
+    """An `Account`."""
 
 
 def save_status(blobs: Blobs, status: Status) -> None:

@@ -43,6 +43,8 @@ MUST_TRAIN = "ATOLL_MUST_TRAIN"
 """Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
 WAIT_FOR_OPTIMIZER = "ATOLL_WAIT_FOR_OPTIMIZER"
 """Set by `--wait-for-optimizer`, see `auto/no_optimizer.py`."""
+PLACEMENT = "ATOLL_PLACEMENT"
+"""Set for a syncer that `atoll up` has started, see `SyncerOptions.placement`."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
 
@@ -54,11 +56,15 @@ Kind = Literal[
     "trained",  # it has taken some steps, and the run has begun to merge them, or is away
     "unreachable",
     "mistake",
+    "stalled",  # the run has stopped it, but its loop may never notice (`core/syncer/stalls.py`)
     "warning",
     "needs",  # it was told to leave, and needs so many seconds for that
     "over",  # it has left because the run is over
     "done",  # it has left because its loop has ended, and that may end the run
     "left",  # for any other reason
+    "finished",  # its training is complete, whatever happens to the script after that
+    "step",  # where its loop has ended, unless something outside the process was the cause
+    "best",  # the trainer's best checkpoint, as `score path`. A lower score is better
     "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
 ]
 LEAVING = ("over", "done", "left")

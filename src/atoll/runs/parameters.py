@@ -95,6 +95,8 @@ class Parameters:
     """How far the run had come, if that is known. See `RunSettings.done_before`."""
     merges_as_new: bool = False
     """Whether the run is known to have begun with random weights."""
+    training: str = ""
+    """See `RunSettings.training_before`."""
 
 
 def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) -> Parameters:

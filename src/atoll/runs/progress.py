@@ -29,6 +29,8 @@ class Progress:
     status: Status = field(default_factory=Status)
     last_lines: dict[str, str] = field(default_factory=dict)
     """The last line of each site that is starting."""
+    parts: dict[str, str] = field(default_factory=dict)
+    """What each site is doing, as far as its place knows. Empty for one that is in the run."""
     running: int = 0
     loss: float = math.nan
     """The held-out loss of the merged model, when last measured."""

@@ -27,10 +27,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from atoll.core.settings import BUDGET_KEYS, SettingsError
-from atoll.deleting import IN_RUN_FOLDER, delete_file, delete_if_empty, delete_own
+from atoll.deleting import IN_RUN_FOLDER, OF_ONE_ID, delete_file, delete_if_empty, delete_own
 from atoll.links import LinkError
 from atoll.links.endpoint import find_invite
+from atoll.observe.account import Account
 from atoll.protocol import AccessError
 from atoll.protocol.addresses import Address
 from atoll.protocol.invite import (
@@ -51,7 +54,7 @@ from atoll.runs.run_file import (
     read_run_file,
     write_resolved,
 )
-from atoll.store.disk import Disk
+from atoll.store.disk import Disk, write_whole
 from atoll.store.interface import Blobs
 from atoll.store.log.identity import check_run, reserve
 from atoll.store.log.reader import blobs_of, has_begun
@@ -63,7 +66,7 @@ if TYPE_CHECKING:
 
 MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
 """The keys of [protocol] that may change when a run is resumed."""
-RUN_MAY_CHANGE = ("data", "shares", "max_held_s")
+RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
 """The same for [run]."""
 LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
@@ -120,6 +123,21 @@ class RunFolder:
         return self.root / "up" / "places.json"
 
     @property
+    def left_off(self) -> Path:
+        """The same for the parts that the run no longer has."""
+        return self.root / "up" / "left-off.json"
+
+    @property
+    def relay(self) -> Path:
+        """The file that says which sites reach the syncer through this machine."""
+        return self.root / "up" / "relay.json"
+
+    @property
+    def relay_lock(self) -> Path:
+        """The file that is locked while the relay runs."""
+        return self.root / "up" / "relay.lock"
+
+    @property
     def has_run(self) -> Path:
         """A file that exists once `atoll up` has seen the syncer answer."""
         return self.root / "up" / "has-run"
@@ -145,6 +163,11 @@ class RunFolder:
         return self.root / "up" / "earlier-model"
 
     @property
+    def earlier_account(self) -> Path:
+        """The file with what the run had done and cost before it lost its log."""
+        return self.root / "up" / "earlier-account.json"
+
+    @property
     def was_fetched(self) -> Path:
         """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
         return self.root / "up" / "was-fetched"
@@ -153,6 +176,25 @@ class RunFolder:
     def run_id(self) -> str:
         """The ID of the run in this folder; empty if there is none."""
         return read_invite(self.invite).run_id if self.invite.exists() else ""
+
+    @property
+    def earlier_ids(self) -> list[str]:
+        """A run gets a new ID whenever it loses its log, so that the old syncer can't join it."""
+        path = self.root / "up" / "earlier-ids"
+        return path.read_text(encoding="utf-8").split() if path.exists() else []
+
+    @property
+    def run_ids(self) -> list[str]:
+        """All IDs that the run has had, the oldest first."""
+        return [*self.earlier_ids, *filter(None, [self.run_id])]
+
+    def give_up_id(self) -> None:
+        """Delete the run's keys and settings, so that `admit` can give it a new ID. If that is
+        interrupted, the ID is among the `earlier_ids`, and this has to be called again.
+        """
+        write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
+        delete_own(self.root, OF_ONE_ID)
+        delete_file(self.invite)
 
     @property
     def state(self) -> Path:
@@ -281,7 +323,10 @@ class RunFolder:
             invite_at(self.invite)  # raises if another version of Atoll created this run
         kept = read_run_file(self.resolved)
         old, old_service = kept.run, kept.service
-        asked = asked.with_table("run", done_before=old.done_before)  # `up` has set that
+        # `up` has set these.
+        asked = asked.with_table(
+            "run", done_before=old.done_before, training_before=old.training_before
+        )
         asked = asked.with_table(
             "service", host=old_service.host, port=old_service.port, standby=old_service.standby
         )
@@ -313,7 +358,9 @@ class RunFolder:
         """The options for starting this run's syncer."""
         from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
 
-        has_tls = self.certificate.exists()
+        has_tls, earlier = self.certificate.exists(), Account()
+        if self.earlier_account.exists():
+            earlier = msgspec.json.decode(self.earlier_account.read_bytes(), type=Account)
         return SyncerOptions(
             self.place,
             self.own_secret(),
@@ -322,6 +369,7 @@ class RunFolder:
             tapes=self.tapes,
             letters=self.is_shared,
             scratch=self.root.absolute(),
+            earlier=earlier,
         )
 
     @contextmanager

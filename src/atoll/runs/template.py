@@ -46,8 +46,9 @@ TEXT = """\
 # the rest, and run.toml lists them all once the run has started. Don't edit run.toml.
 #
 # The syncer reads this file and passes it on to the sites. Once the run has started, you can
-# still raise the budget and change data, shares, max_held_s, K, on_quorum_loss, guest_share, [job]
-# and [service] (except host, port and standby). Changes take effect when you restart the syncer.
+# still raise the budget and change data, shares, max_held_s, patience_s, K, on_quorum_loss,
+# guest_share, [job] and [service] (except host, port and standby). Changes take effect when you
+# restart the syncer.
 
 # To have `atoll up {run}` start everything, add a [[site]] table for each site (docs/up.md).
 

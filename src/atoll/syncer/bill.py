@@ -10,6 +10,7 @@ import time
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import TRAINING
+from atoll.observe.account import Account, SiteAccount
 from atoll.store.log.entries import Usage
 from atoll.syncer.driver import SyncerDriver
 
@@ -17,20 +18,38 @@ HOUR_S = 3600.0
 
 
 class Bill:
-    """`usage` is what earlier syncers have saved. Use it on the control thread."""
+    """Use it on the control thread.
 
-    def __init__(self, driver: SyncerDriver, usage: Usage | None) -> None:
-        self._driver, self._context = driver, driver.context
+    `usage` is from the run's log. `last` is from its last status, which alone has each site's cost.
+    `earlier` is what the run had done before it lost its log, if that has happened.
+    """
+
+    def __init__(
+        self, driver: SyncerDriver, usage: Usage | None, last: Account, earlier: Account
+    ) -> None:
+        self._driver, self._context, self._earlier = driver, driver.context, earlier
         self._service = driver.context.settings.service
+        self.has_earlier_run = bool(earlier.at)
         self.per_hour = self._service.price_per_hour
         self._so_far = 0.0
         """Everything but the traffic of this process."""
         self._at_s = time.monotonic()
+        self._last = last = max(last, earlier, key=lambda account: account.at)
+        self._site_costs = {name: site.cost for name, site in last.sites.items()}
+        self._site_prices = dict(self._service.machine_prices)
+        """Those of the sites that cost money now."""
+        if usage is None and self.has_earlier_run:
+            usage = Usage(earlier.at, earlier.cost, earlier.price_per_hour, earlier.training_since)
         if usage is not None:
             down_s = max(0.0, time.time() - usage.at)
             self._so_far = usage.cost + usage.price_per_hour * down_s / HOUR_S
             self.per_hour = usage.price_per_hour
             self._context.log.usage = usage
+            for name, site in last.sites.items():
+                if name in self._site_prices and usage.price_per_hour:
+                    self._site_costs[name] += site.price_per_hour * (time.time() - last.at) / HOUR_S
+            if usage.training_since is not None:  # the saved status may be damaged
+                driver.times.setdefault(TRAINING, usage.training_since)
 
     @property
     def cost(self) -> float:
@@ -46,12 +65,38 @@ class Bill:
         """
         now_s, driver, service = time.monotonic(), self._driver, self._service
         self._so_far += self.per_hour * (now_s - self._at_s) / HOUR_S
+        for name, price in self._site_prices.items():
+            cost = price * (now_s - self._at_s) / HOUR_S
+            self._site_costs[name] = self._site_costs.get(name, 0.0) + cost
         self._at_s = now_s
         members = [] if driver.run is None else driver.run.state.roster.everybody()
-        sites = sum(service.site_prices.get(member.name, 0.0) for member in members)
-        self.per_hour = 0.0 if driver.phase == ENDED else service.price_per_hour + sites
+        names = [member.name for member in members if member.name in service.site_prices]
+        present = {name: service.site_prices[name] for name in names}
+        has_ended = driver.phase == ENDED
+        self._site_prices = {} if has_ended else service.machine_prices | present
+        self.per_hour = 0.0 if has_ended else service.price_per_hour + sum(present.values())
         training_since = driver.times.get(TRAINING)
         self._context.log.usage = Usage(time.time(), self.cost, self.per_hour, training_since)
+
+    def account(self) -> Account:
+        """What the run and each trusted site have done and cost."""
+        driver, service = self._driver, self._service
+        prices = {name: site.price_per_hour for name, site in self._last.sites.items()}
+        prices |= service.machine_prices | service.site_prices
+        current = {} if driver.run is None else driver.run.state.sites
+        sites = {}
+        for name in sorted({*self._earlier.sites, *current}):
+            before, now = self._earlier.sites.get(name, SiteAccount()), current.get(name)
+            sites[name] = SiteAccount(
+                work=before.work + (now.work if now else 0.0),
+                work_per_s=now.timed_work / now.timed_s
+                if now and now.timed_s
+                else before.work_per_s,
+                cost=self._site_costs.get(name, 0.0),
+                price_per_hour=prices.get(name, 0.0),
+            )
+        at = driver.times.get(ENDED, driver.wall_clock_s())
+        return Account(at, driver.times.get(TRAINING), self.cost, self.per_hour, sites)
 
     def over_limit(self) -> str:
         """Why the run has to end because of `max_cost` or `max_hours`; empty if it doesn't."""

@@ -14,7 +14,7 @@ import re
 import socket
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.pool import MergerPool, PoolOptions
+from atoll.observe.account import Account, account_in
 from atoll.observe.health import DEGRADED, STOPPED
 from atoll.observe.page.history import History
 from atoll.observe.status import HealthStatus, load_status
@@ -35,7 +36,7 @@ from atoll.protocol.tls import ServerContext
 from atoll.store.disk import Disk
 from atoll.store.folder import FolderBlobs
 from atoll.store.interface import Blobs
-from atoll.store.log import Fenced, OtherRun
+from atoll.store.log import Fenced, OtherRun, documents
 from atoll.store.log.identity import check_run
 from atoll.store.log.moving import moved_to
 from atoll.store.log.reader import Recovered, blobs_of, read_run_in
@@ -91,6 +92,10 @@ class SyncerOptions:
     """Learners can reach the store, but not this machine, so they send their messages as files."""
     scratch: Path | None = None
     """A folder on a local disk, for the mergers' state if memory is short."""
+    placement: str = ""
+    """Under `atoll up`: only take over while `documents.PLACEMENT` says this."""
+    earlier: Account = field(default_factory=Account)
+    """What the run had done before it lost its log."""
 
 
 class SyncerService:
@@ -218,12 +223,10 @@ class SyncerService:
         run = None if recovered is None else recover(context, recovered)
         self.history = History(blobs)
         usage = None if recovered is None else recovered.usage
-        times = load_status(blobs).get("times", {})
-        if usage is not None and usage.training_since is not None:
-            times.setdefault(TRAINING, usage.training_since)  # the saved status may be damaged
+        times, last = load_status(blobs).get("times", {}), account_in(self.history.past.status)
         snapshot = recovered.snapshot if recovered else None
         self.driver = SyncerDriver(context, times, snapshot, self._start_mergers)
-        self.bill = Bill(self.driver, usage)
+        self.bill = Bill(self.driver, usage, last, options.earlier)
         wall_times = self.history.past.status.get("wall_times", {})
         self._board = StatusBoard(self.driver, self.bill, wall_times)
         self.driver.on_phase = self._board.save
@@ -267,6 +270,11 @@ class SyncerService:
         options, run = self.options, self.settings.run.run
         blobs = blobs_of(options.root, run, options.disk)
         check_run(blobs, run_id(options.secret))
+        if options.placement and documents.load(blobs, documents.PLACEMENT) not in (
+            b"",
+            options.placement.encode(),
+        ):
+            raise Fenced("`atoll up` has moved the run's syncer to another machine")
         if options.new:
             check_store(blobs)
             writer = begin_run(blobs, run, self.settings.numbers())

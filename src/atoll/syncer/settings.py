@@ -82,6 +82,8 @@ class ServiceSettings:
     """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
     price_per_hour: float = 0.0
     """The hourly price of the machines that are paid for all the time. `atoll up` sets it."""
+    machine_prices: dict[str, float] = field(default_factory=dict)
+    """Each site's part of that price, for the run's summary. `atoll up` sets it."""
     site_prices: dict[str, float] = field(default_factory=dict)
     """The hourly price of each site that only costs money while it is in the run. `atoll up` sets
     it."""
@@ -105,8 +107,9 @@ class ServiceSettings:
         for name in ("max_hours", "price_per_gb", "price_per_hour", "max_cost"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise SettingsError(f"{name} = {getattr(self, name)!r}: set it to 0 or more")
-        if not all(0 <= price < float("inf") for price in self.site_prices.values()):
-            raise SettingsError("site_prices: set each to 0 or more")
+        for name in ("machine_prices", "site_prices"):
+            if not all(0 <= price < float("inf") for price in getattr(self, name).values()):
+                raise SettingsError(f"{name}: set each to 0 or more")
         if self.max_cost and not (self.price_per_gb or self.price_per_hour or self.site_prices):
             raise SettingsError("max_cost needs price_per_gb, or a price_per_hour for the sites")
         if not 0 <= self.port < 1 << 16:
@@ -180,6 +183,7 @@ class SyncerSettings:
         """How to merge a run that starts with this model. For `varied`, see `start_of`. `training`
         is what the first trusted site said, which may know more than the weights show.
         """
+        training = self.run.training_before or training
         start, evidence = start_of(layout, varied, self.run.start)
         is_auto = self.run.start == "auto"
         if start == "new" and is_auto and training in NOT_NEW:

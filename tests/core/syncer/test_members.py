@@ -488,7 +488,7 @@ def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
 
 
 def test_large_cut_is_accepted_after_a_long_outage_but_not_from_a_new_learner() -> None:
-    syncer = HandSyncer("a", "b")
+    syncer = HandSyncer("a", "b", run={"patience_s": 1e6})  # nothing is merged meanwhile
     syncer.round("a", "b")
     syncer.lose("b")
     syncer.steps(5000, "a")

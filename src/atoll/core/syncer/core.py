@@ -28,7 +28,7 @@ this round from a's side.
     shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
     scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
-    length.py    how long the run is
+    length.py    how long the run is    with stalls.py (it ends even if nothing is trained)
     leases.py    who trains on what     with loops.py (slices of batches), seats.py (streams)
     check.py     what the models received
     news.py      what learners are told
@@ -58,7 +58,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import loops, pacing, progress, scaling, shares
+from atoll.core.syncer import loops, pacing, progress, scaling, shares, stalls
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD, fields_of
@@ -172,6 +172,8 @@ class SyncerCore:
                     self._out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
                     return
                 self._rounds.initial_stored(fragment, event.digest)
+                for site in state.sites.values():
+                    site.clocks.unmerged_s = 0.0
                 if state.initialise_at_s < NEVER:  # more time for the other fragments
                     state.initialise_at_s = state.now_s + self.run.fragment_s
             case ev.Persisted():
@@ -250,6 +252,9 @@ class SyncerCore:
             self._out.notify([member.name])
         if is_newer:
             self._members.check_batches(member)
+        if is_newer and member.name in state.sites and not said.leaving:
+            stalls.note_report(state, self.settings, member, stepped)
+            self._members.check_stall(member)
         if is_newer and said.leaving and state.roster.present(member.name):
             self._members.leave(member)
 
@@ -257,9 +262,13 @@ class SyncerCore:
         """Take the counts and the loss from a learner's newest report."""
         state, said = self.state, member.said
         state.count_tokens(member, said.tokens, said.step)
+        num_steps = said.step - member.step
         member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, state.now_s
         loops.note_step(member)
         site = state.sites.get(member.name)  # guests have none
+        if site is not None and said.pace_s:
+            site.timed_work += num_steps * progress.step_worth(state, self.run, member)
+            site.timed_s += num_steps * said.pace_s
         if site is not None and "loss" in said.figures:
             site.losses.add(said.figures["loss"])
             if shares.is_open(state, self.run):

@@ -13,8 +13,9 @@ example with sites a and b, of which b has slow steps:
 whole model. If even those don't fit, what has arrived is merged first, and the rest afterwards.
 
 **Waiting has one limit**: the time that a loop may go without a step (`progress.patience_s`), plus
-the measured time for its bytes. A site that is cut off meanwhile gets `max_away_s` to come back.
-The run then ends without that work, and says how much is missing.
+the measured time for its bytes, unless its link is hopeless (`stalls.py`). A site that is cut off
+meanwhile gets `max_away_s` to come back. The run then ends without that work, and says how much is
+missing.
 """
 
 from __future__ import annotations
@@ -83,4 +84,5 @@ def _limit_s(
     owed = [other for other in state.fragments if other.in_last_round and _owes(other, member)]
     since_s = max(member.stepped_s, min(other.last_call_s for other in owed))
     turns_s = 2 * AT_ONCE * (member.arrive_s + member.said.fetch_s)  # these include latency
-    return since_s + patience_s + max(turns_s, pacing.all_bytes_s(member, run))
+    bytes_s = min(pacing.all_bytes_s(member, run), run.patience_s + AT_ONCE * run.fragment_s)
+    return since_s + patience_s + max(turns_s, bytes_s)

@@ -28,8 +28,8 @@ from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import Plan, difference
-from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
-from atoll.core.syncer import check, loops, progress, scaling, shares
+from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, STALLED, Reason
+from atoll.core.syncer import check, loops, progress, scaling, shares, stalls
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.leases import fields_of, lease_size
 from atoll.core.syncer.length import NO_LENGTH, NO_LENGTH_YET, Situation
@@ -183,13 +183,29 @@ class Members:
         else:
             self._stop(newer, check.same_batches(member, twin))
 
+    def check_stall(self, member: Member) -> None:
+        """Stop a trusted site whose work doesn't count. If nobody's does, end the run."""
+        state, settings, run = self.state, self.settings, self.run
+        is_going = state.phase in (INITIAL, TRAINING) and state.roster.present(member.name)
+        reason = stalls.why_stalled(state, settings, run, member) if is_going else None
+        if reason is None:
+            return
+        stalled = [member]
+        if stalls.is_hopeless(state, settings, run):
+            stalled, reason = state.trusted(), Reason(STALLED, f"{stalls.NOTHING_COUNTS}: {reason}")
+            self._phases.stop(reason.sentence)
+        for each in stalled:
+            self._stop(each, reason)
+            if reason.code == STALLED:
+                self.gave_up(each.name)
+
     def _stop_run(self, reason: Reason) -> None:
         self.state.stopped_why = reason.sentence
         for member in self.state.trusted():
             self._stop(member, reason)
 
     def _stop(self, member: Member, reason: Reason) -> None:
-        """End a life, for a mistake that only the user can mend."""
+        """End a life, and don't let its process join again."""
         self.state.stop(member, reason)
         self._tell_refused(member.name, member.process, member.incarnation, reason)
         self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
@@ -493,7 +509,7 @@ class Members:
             "tokens": str(member.tokens),
             "missing": missing,
             "since_s": str(since_s),
-            "heir": self._heir_of(member) if code == LOST else "",
+            "heir": self._heir_of(member, since_s) if code == LOST else "",
             "step": str(member.step),
         }
         if code == LEFT and member.said.is_done:
@@ -504,10 +520,10 @@ class Members:
         self._rounds.recount()
         self._rounds.close_and_call()
 
-    def _heir_of(self, lost: Member) -> str:
+    def _heir_of(self, lost: Member, since_s: float) -> str:
         """The site that replaces a lost one, if any: a new site that joined while it was away."""
         for candidate in self.state.roster.everybody():
-            is_free = candidate.came_s > lost.since_s and not candidate.in_place_of
+            is_free = candidate.came_s > since_s and not candidate.in_place_of
             if is_free and self.state.may_replace(candidate.name, lost.name):
                 self.out.note("heir", f"{candidate.name} replaces {lost.name}")
                 return candidate.name

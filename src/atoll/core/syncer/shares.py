@@ -337,13 +337,21 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
         for site in state.sites.values():
             site.steps *= state.spent / spent_before
             site.counted *= state.spent / spent_before
+            site.work *= state.spent / spent_before
     sizes = run.fragment_sizes or (1,) * len(state.fragments)
     for work in merge.contributions:
-        name = work.cut.id.learner
-        if work.counts and name in state.sites:
-            steps = work.cut.steps * sizes[merge.fragment] / total(sizes)
-            state.sites[name].steps += steps
-            state.sites[name].counted += steps * work.counts
+        if work.cut.id.learner not in state.sites:
+            continue
+        cut, site = work.cut, state.sites[work.cut.id.learner]
+        site.clocks.unmerged_s = 0.0  # also if the model is held, which has its own limit
+        if work.counts:
+            steps = cut.steps * sizes[merge.fragment] / total(sizes)
+            site.steps += steps
+            site.counted += steps * work.counts
+            worth = state.length.worth_of(cut.id.learner, site.plan, run)
+            site.work += (
+                steps * work.counts * (cut.tokens / cut.steps if run.budget_tokens else worth)
+            )
 
 
 # ---------------------------------------------------------------- for people

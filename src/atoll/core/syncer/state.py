@@ -212,6 +212,16 @@ class Missing:
 
 
 @dataclass(slots=True)
+class Clocks:
+    """For how long a site's process hasn't done the run any good, see `stalls.py`."""
+
+    reported_s: float = 0.0
+    paused_s: float = 0.0
+    idle_s: float = 0.0
+    unmerged_s: float = 0.0
+
+
+@dataclass(slots=True)
 class TrustedSite:
     """A trusted site, over all its lives. The first fields are from its latest plan."""
 
@@ -231,12 +241,19 @@ class TrustedSite:
     """What its latest process has trained on. The next two add up its earlier processes."""
     earlier_rows: int = 0
     earlier_tokens: int = 0
+    clocks: Clocks = field(default_factory=Clocks)
+    work: float = 0.0
+    """How much of the run's length it has done. This and the next two are only for people."""
+    timed_work: float = 0.0
+    """The work of its steps whose time is known. Together they took `timed_s`."""
+    timed_s: float = 0.0
 
     def begin_process(self) -> None:
         """A new process counts from 0."""
         self.earlier_rows = capped_sum(self.earlier_rows, self.process_rows)
         self.earlier_tokens = capped_sum(self.earlier_tokens, self.process_tokens)
         self.process_rows = self.process_tokens = 0
+        self.clocks = Clocks()
 
 
 @dataclass(slots=True)
@@ -369,12 +386,15 @@ class SyncerState:
         for `patience_s` isn't expected any more.
         """
         present = [member.name for member in self.roster.everybody()]
-        expected = [
+        return not self.has_trusted([*present, *self.expected_back(patience_s)])
+
+    def expected_back(self, patience_s: float) -> list[str]:
+        """The sites that have been missing for less than this, and haven't finished or given up."""
+        return [
             name
             for name, missing in self.missing.items()
             if not missing.is_done and self.now_s - missing.since_s < patience_s
         ]
-        return not self.has_trusted([*present, *expected])
 
     def is_abandoned(self, M: int) -> bool:
         """Whether sites have given up, and no other is left, not even one that is still queued."""

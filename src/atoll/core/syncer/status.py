@@ -10,7 +10,7 @@ from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import check, ending, loops, pacing, progress, scaling, shares
+from atoll.core.syncer import check, ending, loops, pacing, progress, scaling, shares, stalls
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.news import progress_for
@@ -32,6 +32,8 @@ class CoreStatus(TypedDict, total=False):
     waiting: str
     pause: str
     remark: str
+    has_whole_loops: bool
+    """Whether the run ends with its loops, which can only start from their beginning."""
     is_deserted: bool
     is_abandoned: bool
     """See `SyncerState`."""
@@ -63,8 +65,8 @@ class CoreStatus(TypedDict, total=False):
     """What Atoll changes in the sites' training (`core/changes.py`)."""
     findings: list[str]
     """What the models have received (`check.py`)."""
-    dropped_work: str
-    """See `loops.dropped_work`."""
+    failure: str
+    """Why the run's model isn't what the user has asked for. Only final once the run has ended."""
     late_loops: list[str]
     """A warning for each site that the run won't wait for."""
     seen: dict[str, shares.Seen]
@@ -99,6 +101,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     if not state.length.limit(run) and state.why.startswith(ALL_FINISHED):
         length, final_tokens = spent, state.merged  # the length was only an estimate
         share_trained = 1.0
+    has_stalled = state.why.startswith(stalls.NOTHING_COUNTS)
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -108,6 +111,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "waiting": state.stopped_why or waiting,
         "pause": pause,
         "remark": remark,
+        "has_whole_loops": state.length.kind(run) is state.length.loops,
         "is_deserted": bool(state.processes) and state.is_deserted(),
         "is_abandoned": state.is_abandoned(settings.M),
         "period": max(settings.H, state.paced_steps),
@@ -130,7 +134,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": check.findings(state),
-        "dropped_work": loops.dropped_work(state, run),
+        "failure": state.why if has_stalled else loops.dropped_work(state, run),
         "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),

@@ -56,6 +56,8 @@ class Engine(ABC):
     """Whether its machines can share a folder with others."""
     takes_tunnels: ClassVar[bool] = False
     """Whether sites at any place can reach a syncer here, through SSH."""
+    has_shell: ClassVar[bool] = False
+    """Whether we log in to its machines, and bring Atoll along."""
     divides_cards: ClassVar[bool] = False
     """Whether its sites share machines, whose GPUs Atoll divides among them (`cards.py`)."""
     keys: ClassVar[tuple[str, ...]] = ()
@@ -80,6 +82,10 @@ class Engine(ABC):
     @abstractmethod
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Bring the part's files here, without starting it. None keeps the old working folder."""
+
+    def how_to_copy(self, folder: str) -> str:
+        """A command with which the user gets a folder from here; empty if there is none."""
+        return ""
 
     def probe(self, part: Part) -> None:  # noqa: B027  # most engines can't
         """Check that a prepared site will reach the syncer, if that can be known in advance."""
@@ -130,6 +136,22 @@ class Engine(ABC):
     def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
         """How a site reaches a syncer that is here, if the run has no store."""
         raise EngineError(f"sites on {site.on} can't reach a syncer on {self.on}: {USE_BUCKET}")
+
+    def is_reached_by(self, site: Engine) -> bool:
+        """Whether a site could reach a syncer here. This needs nothing to be installed."""
+        return True
+
+    def finds(self, tunnel: SshTunnel) -> bool:
+        """Whether this place gets an answer from that SSH server, or can't tell."""
+        return True
+
+    def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
+        """For the relay: a command that leads a port of this machine to a syncer here."""
+        raise EngineError(f"a syncer on {self.on} can't be reached through this machine")
+
+    def forwards_from_sites(self, port: int) -> list[list[str]]:
+        """For the relay: the commands that lead a port here to the same one on this machine."""
+        return []
 
     def reach(self, port: int) -> AbstractContextManager[Address]:
         """A context in which this machine reaches a syncer that is here."""

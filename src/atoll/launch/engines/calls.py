@@ -22,6 +22,20 @@ class EngineError(ValueError):
         self.output = printable(output)
 
 
+class NoModelError(EngineError):
+    """The run's log is lost, and no place that answers has a copy of the model."""
+
+
+class SeveralErrors(EngineError):
+    """Several places have a problem. `table` has a row for each."""
+
+    def __init__(self, errors: Sequence[EngineError]) -> None:
+        super().__init__(f"there are {len(errors)} problems, so nothing was started:")
+        rows = [str(error).partition("): ") for error in errors]
+        width = max(len(who) for who, _, _ in rows) + 1
+        self.table = [f"{who + ')':<{width}}  {' '.join(why.split())}" for who, _, why in rows]
+
+
 def printable(text: str) -> str:
     """Text from another machine, without the codes that would give orders to a terminal."""
     return _CONTROL.sub("", text)

@@ -63,7 +63,14 @@ class Here(Engine):
         self.folder.claims.mkdir(exist_ok=True)
         for name, body in part.to_files(None).items():
             replace_private(home / name, body)
-        command = ["bash", str(home / SCRIPT), "check"]
+        self._run_script(part, "check")
+
+    def probe(self, part: Part) -> None:
+        if part.tunnel or part.is_relayed:
+            self._run_script(part, "probe")
+
+    def _run_script(self, part: Part, mode: str) -> None:
+        command = ["bash", str(self._parts / part.name / SCRIPT), mode]
         done = subprocess.run(
             command, env=self._environment(part), capture_output=True, text=True, check=False
         )

@@ -16,7 +16,7 @@ from shlex import quote
 from tempfile import TemporaryDirectory
 from typing import IO
 
-from atoll.deleting import DELETE_LISTED, LIST_OWN
+from atoll.deleting import DELETE_LISTED, LIST_OWN, PACKAGES
 from atoll.launch.engines.answers import PartFile, digests_in, files_in
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.engines.shell import Shell
@@ -45,7 +45,7 @@ class PartFiles:
         # The time of a file's last change can't be set back, unlike that of its contents.
         code = f"""{IN_FOLDER}
             [ ! -e set-up ] || newer='-cnewer set-up'
-            find . -xdev -type f $newer -printf '%s %T@ %P\\0'"""
+            find . -xdev -path ./{PACKAGES} -prune -o -type f $newer -printf '%s %T@ %P\\0'"""
         return files_in(self._shell.read(code, self._name))
 
     def own(self) -> set[PurePosixPath]:

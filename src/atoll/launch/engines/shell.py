@@ -15,9 +15,10 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from atoll.core.settings import SettingsError
-from atoll.deleting import DELETE_PART
+from atoll.deleting import DELETE_PART, PACKAGES
 from atoll.launch.engines.answers import Leftover, folders_in, leftovers_in
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line
+from atoll.launch.package import own_package
 from atoll.launch.work import pack_private
 from atoll.node.part import PART, Part, PartState
 from atoll.node.state import STATE
@@ -104,8 +105,12 @@ class Shell:
             link = f'"$run"/{quote(note.stem)}'
             first, second = self._homes(note.read_text(encoding="utf-8"), note.stem)
             yield f"""[ -e {link} ] || (cd; for home in {first} {second}; do
-                grep -qs ^{self._folder.run_id}- "$home/stamp" || continue
+                grep -qsE {self._stamps()} "$home/stamp" || continue
                 mkdir -pm 700 "$run" && ln -sfn "$(realpath "$home")" {link}; done)"""
+
+    def _stamps(self, *more_ids: str) -> str:
+        """A pattern for the stamps of this run's parts."""
+        return quote(f"^({'|'.join([*self._folder.run_ids, *more_ids])})-")
 
     def _homes(self, chosen: str, name: str) -> tuple[str, str]:
         """A part's folder within the chosen one, and the one to use if another run has that."""
@@ -133,13 +138,22 @@ class Shell:
                 home={first}; mkdir -p "$run" "$(dirname "$home")"
                 mkdir "$home" 2>/dev/null || {{ home={second}; mkdir -p "$home"; }}
                 ln -sfn "$(realpath "$home")" "$part"; fi"""
+        files, unpack = part.to_files(work), ""
+        if part.brought:  # into a folder of its own, because an older one may still be in use
+            package = own_package()
+            files[f"{PACKAGES}/atoll.tgz"] = package.packed
+            unpack = f"""cd "$part/{PACKAGES}"; if [ ! -d {package.digest} ]; then
+                mkdir -p draft; tar -xzmf atoll.tgz --no-same-owner -C draft
+                find draft -type f -printf '{package.digest}/%P\\0' >{package.digest}.files
+                chmod u+x draft/bin/atoll; mv -T draft {package.digest}; fi"""
         code = f"""(set -e; cd; umask 077; {make}
             [ -s "$part/stamp" ] || echo {part.run_id}- >"$part/stamp"
-            grep -q ^{part.run_id}- "$part/stamp" ||
+            grep -qE {self._stamps(part.run_id)} "$part/stamp" ||
                 {{ echo "$part belongs to another run: use another name" >&2; false; }}
-            chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"); [ $? = 0 ] || exit
+            chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"; {unpack})
+            [ $? = 0 ] || exit
             bash "$part/start.sh" check"""
-        self.run(code, part.name, pack_private(part.to_files(work)), is_slow=True)
+        self.run(code, part.name, pack_private(files), is_slow=True)
 
     def folders(self, is_running: str = "false") -> dict[str, PartState]:
         """The parts that have a folder. `is_running` is code that tests `$part`."""

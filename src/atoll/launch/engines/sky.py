@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from atoll.core.settings import SettingsError
 from atoll.launch.engines import Engine, label_of
 from atoll.launch.engines.answers import Leftover
 from atoll.launch.engines.calls import CALL_S, EngineError, call, last_line, printable
@@ -44,6 +45,11 @@ class Sky(Engine):
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
+        cloud = self.target.partition("/")[0].lower()
+        if cloud in OWN_ENGINES:
+            raise SettingsError(
+                f"{on}: SkyPilot is for clouds: use {OWN_ENGINES[cloud]}:// instead"
+            )
         self._prefix = f"atoll.{label_of(run, 30)}."
         self._work: dict[str, bytes | None] = {}
 
@@ -74,9 +80,6 @@ class Sky(Engine):
         }
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        cloud = self.target.partition("/")[0].lower()
-        if cloud in OWN_ENGINES:
-            raise EngineError(f"SkyPilot is only for clouds: use {OWN_ENGINES[cloud]}:// instead")
         for part in parts:
             if part.table.num_gpus and not part.table.gpu_kind:
                 raise EngineError(f'{part.name}: a cloud needs the kind, as in gpus = "A100:8"')

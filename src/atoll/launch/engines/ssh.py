@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from shlex import quote
+from shlex import join, quote
 from tempfile import NamedTemporaryFile
 
 from atoll.launch.engines import Engine
@@ -22,7 +22,16 @@ from atoll.launch.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launch.engines.shell import Shell
 from atoll.node.part import PART, STOP_S, Part, PartState, SshTunnel
 from atoll.node.state import STATE
-from atoll.node.tunnel import SSH, WAIT_FOR_STDIN, Forward, authorized_line, forwarding
+from atoll.node.tunnel import (
+    CONNECT_S,
+    SSH,
+    WAIT_FOR_BEATS,
+    WAIT_FOR_STDIN,
+    Forward,
+    authorized_line,
+    forwarding,
+    listening,
+)
 from atoll.protocol.addresses import Address, is_loopback
 from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.runs.sites import SYNCER
@@ -36,6 +45,8 @@ KEYS = '"$HOME/.ssh/authorized_keys"'
 class ShellEngine(Engine):
     """An engine whose parts have folders on machines that we log in to. Slurm is one too."""
 
+    has_shell = True
+
     def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
         super().__init__(on, run, folder)
         self._nodes = [Shell(login, run, folder) for login in logins]
@@ -48,6 +59,26 @@ class ShellEngine(Engine):
     def probe(self, part: Part) -> None:
         """With Slurm this asks from the login node, because the job may wait for days."""
         self._first.run('bash "$part/start.sh" probe', part.name, is_slow=True)
+
+    def finds(self, tunnel: SshTunnel) -> bool:
+        # A private address may lead to another machine there, so the server's key has to match.
+        scans = (
+            f"ssh-keyscan -T {CONNECT_S} -p {port} {quote(host)} &" for host, port in tunnel.routes
+        )
+        said = self._first.run(
+            f"{' '.join(scans)} wait; echo ${{HTTPS_PROXY:+proxy}}${{https_proxy:+proxy}}"
+        )
+        return said.endswith("proxy\n") or bool(host_keys_in(said) & host_keys_in(tunnel.host_keys))
+
+    def forwards_from_sites(self, port: int) -> list[list[str]]:
+        remote = [node for node in self._nodes if node.to]
+        return [[*SSH, *listening(port), *node.to, WAIT_FOR_BEATS] for node in remote]
+
+    def how_to_copy(self, folder: str) -> str:
+        *port, login = self._first.to or [""]
+        if not login or len(self._nodes) > 1:
+            return ""
+        return join(["scp", "-r", *(["-P", port[1]] if port else []), f"{login}:{folder}", "."])
 
     def logs(self, name: str, num_lines: int) -> str:
         code = f'[ ! -e "$part/log" ] || tail -n {num_lines} "$part/log"'
@@ -164,9 +195,15 @@ class Ssh(ShellEngine):
     def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
 
+    def is_reached_by(self, site: Engine) -> bool:
+        return site.syncer_on == self.on or site.finds(self._tunnel)
+
+    def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
+        return [*SSH, *forwarding(local_port, port), *self._first.to, WAIT_FOR_STDIN]
+
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
-        # The syncer's own port lets `atoll watch` use the tunnel. But ssh://localhost needs it.
+        # The syncer's own port lets `atoll remove` use the tunnel. But ssh://localhost needs it.
         local = free_port() if is_loopback(self._server[0]) else free_port(port)
-        with Forward([[*SSH, *forwarding(local, port), *self._first.to, WAIT_FOR_STDIN]]):
+        with Forward([self.forward_to_syncer(local, port)]):
             yield Address(LOOPBACK, local)

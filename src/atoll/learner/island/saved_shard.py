@@ -138,7 +138,7 @@ class SavedShard:
         except FileNotFoundError:
             return None
         except READ_ERRORS as error:
-            log.warning("downloading fragment %d instead of reading %s: %s", fragment, path, error)
+            log.info("downloading fragment %d instead of reading %s: %s", fragment, path, error)
             return None
         return version
 

@@ -52,12 +52,16 @@ def document() -> Document:
     return Document(html, f"{policy}; frame-ancestors 'none'")
 
 
-def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None) -> str:
-    """The page with a run's data embedded, as a file that needs no syncer and no network."""
+def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str = "") -> str:
+    """The page with a run's data embedded, as a file that needs no syncer and no network. `best`
+    says where its best checkpoint is.
+    """
     page = document()
     policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
     head = f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
-    inside = _embedded("saved", past) + _embedded("outputs", outputs or {})
+    inside = (
+        _embedded("saved", past) + _embedded("outputs", outputs or {}) + _embedded("best", best)
+    )
     return page.html.replace("<head>", f"<head>{head}", 1).replace("<body>", f"<body>{inside}", 1)
 
 

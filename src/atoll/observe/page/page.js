@@ -32,6 +32,7 @@ const [
 
 const saved = $("saved") && JSON.parse($("saved").textContent);
 const outputs = saved ? JSON.parse($("outputs").textContent) : {};
+const best = saved ? JSON.parse($("best").textContent) : "";
 const token = location.hash.slice(1);
 let past = saved || NOTHING;
 let heard_ms = performance.now();
@@ -189,7 +190,7 @@ function drawHead() {
   if (health.left_s !== null) words.push(`${time(health.left_s)} left`);
   $("head").dataset.state = health.state;
   setText($("run"), status.run + (saved ? `, saved on ${new Date(past.at * 1000).toLocaleString()}` : ""));
-  setText($("state"), isOver && health.progress < 0.995 ? "ended early" : health.state);
+  setText($("state"), health.state === "finished" && health.progress < 0.995 ? "ended early" : health.state);
   setText($("progress"), words.join(", "));
   setText($("why"), [health.why, details.join(", ")].filter(Boolean).join("\n"));
   document.title = `${health.state} ${percent(health.progress)} · ${status.run}`;
@@ -223,7 +224,7 @@ function drawTables() {
       const merged = past.contributed[name];
       const { loss, ...shown } = each.figures;
       const others = Object.entries(shown).map(([figure, value]) => `${figure} ${value.toPrecision(3)}`);
-      const left = each.step ? (each.tokens - each.merged) / (each.tokens / each.step) : 0;
+      const left = each.step && doing !== "finished" ? (each.tokens - each.merged) / (each.tokens / each.step) : 0;
       return [
         [name, each.process.split(" on ").slice(1).join(" on ")],
         isSlow
@@ -264,6 +265,27 @@ function drawTables() {
     $("notes").replaceChildren(...status.notes.map((text) => html("li", "", text))),
   );
   if (status.tally) fill("totals", totals(status));
+  if (status.account) drawAccount(status.account);
+}
+
+// Whether the run is worth it. `Account` in account.py says the same in the terminal.
+function drawAccount(account) {
+  const sites = Object.entries(account.sites).sort(([a], [b]) => byName(a, b));
+  const work = sites.reduce((sum, [, site]) => sum + site.work, 0);
+  $("worth").hidden = !work;
+  fill(
+    "shares",
+    sites.map(([name, site]) => [name, percent(site.work / work), site.cost ? site.cost.toFixed(2) : "–"]),
+  );
+  const lines = [`the run has trained for ${time(account.at - account.training_since)}`];
+  const timed = sites.filter(([, site]) => site.work_per_s).sort(([, a], [, b]) => b.work_per_s - a.work_per_s);
+  if (timed.length > 1) {
+    const [name, { work_per_s, price_per_hour }] = timed[0];
+    const cost = price_per_hour ? `, and cost ${((price_per_hour * work) / work_per_s / 3600).toFixed(2)}` : "";
+    lines.push(`${name} alone would have taken about ${time(work / work_per_s)}${cost}`);
+  }
+  if (best) lines.push(`the best checkpoint is ${best}`);
+  setText($("alone"), lines.join("\n"));
 }
 
 // Only a page that `atoll down` has saved has these: the syncer never sees what a site prints.
@@ -296,7 +318,7 @@ function totals({ tally, ...status }) {
     ["received from sites", bytes(last[RECEIVED])],
     ["sent to sites", bytes(last[SENT])],
     ["passes over the data", status.data_pass],
-    ["items repeated", status.repeated_items],
+    ["rows repeated", status.repeated_items],
     ["syncer starts", status.epoch],
     ["Atoll version", status.version],
   ];

@@ -16,6 +16,8 @@ from atoll.store.listing import own_names
 from atoll.store.log.entries import number_in
 
 STATUS, HISTORY, MODEL_FILES = "status", "history", "model-files"
+PLACEMENT = "placement"
+"""Says where `atoll up` has last put the syncer. One on any other machine mustn't take over."""
 
 
 def save(blobs: Blobs, name: str, body: Body) -> None:

@@ -1,0 +1,106 @@
+"""Every run ends: a site whose work doesn't count is stopped, and a run without any other ends.
+
+Each trusted site has three clocks. With the defaults, and steps of a second:
+
+    the time                         may be        as with
+    in one announced pause           1 hour        an evaluation that hangs
+    in the loop, since a step        30 minutes    a deadlock, or a scaler that skips every step
+    in the loop, since a merge       34 minutes    a link that never suffices
+
+The first steps get an hour too, because they may compile. Slow steps add to the limits. A large
+model adds the time for one fragment at about 1 Mbit/s, because a merge of any fragment is enough.
+
+The clocks only move when a site reports. So they stand still while the site or the syncer is away,
+and a run without sites waits: they may be in a queue, and cost nothing.
+
+A loop that hangs after its work has counted is `HUNG`, and its supervisor starts it again.
+"""
+
+from __future__ import annotations
+
+from atoll.core.reasons import HUNG, STALLED, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer import pacing
+from atoll.core.syncer.progress import MISSED_CALLS
+from atoll.core.syncer.roster import AWAY, Member
+from atoll.core.syncer.state import INITIAL, SyncerState
+from atoll.core.syncer.timing import pacing_step_s
+
+MOST_SKIPPED = 30
+"""A scaler halves its scale whenever it skips a step. After so many, no scale is left to try."""
+NOTHING_COUNTS = "no site's training was reaching the model"
+"""Why such a run has ended."""
+IF_NORMAL = "If that is normal, raise {} under [run]"
+
+
+def note_report(
+    state: SyncerState, settings: ProtocolSettings, member: Member, has_stepped: bool
+) -> None:
+    """Move a trusted site's clocks."""
+    clocks, said = state.sites[member.name].clocks, member.said
+    took_s = min(state.now_s - clocks.reported_s, settings.silence_s)
+    clocks.reported_s = state.now_s
+    clocks.paused_s = clocks.paused_s + took_s if said.busy else 0.0
+    if has_stepped:
+        clocks.idle_s = 0.0
+    is_waiting_for_model = not member.step and (said.backlog or state.phase == INITIAL)
+    if said.busy or member.has_stopped or is_waiting_for_model:
+        return
+    if not has_stepped:
+        clocks.idle_s += took_s
+    if member.step and not _do_merges_wait(state, settings):
+        clocks.unmerged_s += took_s
+
+
+def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
+    """Whether merges wait for something that has a deadline of its own."""
+    if pacing.is_paused(state):
+        return True
+    return settings.quorum > 1 and any(each.said.busy or not each.step for each in state.trusted())
+
+
+def why_stalled(
+    state: SyncerState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: Member,
+    share: float = 1.0,
+) -> Reason | None:
+    """Why to stop a trusted site, if one of its clocks has passed this share of its limit."""
+    name, clocks = member.name, state.sites[member.name].clocks
+    if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= share * run.patience_s:
+        return None
+    code, held_s = HUNG if member.merged_tokens else STALLED, max(run.max_held_s, run.patience_s)
+    if clocks.paused_s > share * held_s:
+        text = f"{name} has paused for {_minutes(clocks.paused_s)}"
+        return Reason(code, f"{text}. {IF_NORMAL.format('max_held_s')}")
+    skipped = member.said.received.skipped
+    if skipped >= MOST_SKIPPED and clocks.idle_s > share * run.patience_s:
+        text = f"{name} has skipped its last {skipped:,} steps, as after an overflow in fp16"
+        return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
+    steps_s = settings.busy_after_steps * member.pace_s
+    if clocks.idle_s > share * (run.patience_s + steps_s if steps_s else held_s):
+        text = f"{name} has taken no step for {_minutes(clocks.idle_s)}"
+        return Reason(
+            code, f"{text}. {IF_NORMAL.format('patience_s' if steps_s else 'max_held_s')}"
+        )
+    round_s = settings.H * max(member.pace_s, pacing_step_s(state, settings))
+    limit_s = run.patience_s + MISSED_CALLS * round_s + run.fragment_s
+    if steps_s and clocks.unmerged_s > share * limit_s:
+        text = f"no work of {name} has been merged for {_minutes(clocks.unmerged_s)}"
+        return Reason(STALLED, f"{text}. Check its link, and the syncer's log")
+    return None
+
+
+def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
+    """Whether no trusted site is doing well, or is expected back. Sites that have stalled together
+    reach their limits one after another, so half of a limit is enough here.
+    """
+    for member in state.trusted():
+        if member.state == AWAY or not why_stalled(state, settings, run, member, share=0.5):
+            return False
+    return not state.has_trusted(state.expected_back(run.patience_s))
+
+
+def _minutes(seconds: float) -> str:
+    return f"{seconds / 60:.0f} min" if seconds >= 100 else f"{seconds:.0f} s"
