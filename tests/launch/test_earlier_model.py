@@ -31,7 +31,7 @@ def fetched_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(model).mkdir(parents=True)
         Path(output).mkdir()
         parameters = Parameters(run, LAYOUT, {}, (), "syncer", ModelFiles())
-        Path(output, RECEIPT).write_text(leave_note(Path(model), parameters, "", "id"))
+        Path(output, RECEIPT).write_text(leave_note(Path(model), parameters, "", ["id"]))
 
 
 def test_newest_model_of_the_run_is_found() -> None:

@@ -20,7 +20,7 @@ HEALTHY: Any = {"health": {"state": "healthy", "progress": 0.2}, "account": {"at
 @pytest.mark.parametrize(
     ("states", "says", "asks_to_act"),
     [
-        ({"b": RUNNING}, "If ssh://a is gone for good, REPEAT without it", True),
+        ({"b": RUNNING}, "If ssh://a is gone for good, leave it out and REPEAT", True),
         ({"b": RUNNING, "syncer": PartState("failed")}, "has stopped", True),
         ({"b": RUNNING, "syncer": RESTARTING}, "being started again", False),
     ],

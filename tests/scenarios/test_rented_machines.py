@@ -122,6 +122,15 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     lab.assert_clean("laptop", "b", "c")
     assert lab.run("b", installed) == environment
 
+    # The machine comes back too late. Its syncer's model is no longer the run's.
+    assert "switch off ssh://root@b, ssh://root@c, ssh://root@a" in said
+    lab.boot("a")
+    lab.set_online("a", True)
+    places = "--site ssh://root@a --site ssh://root@b"
+    assert "its model is in reef-model" in lab.atoll(f"down reef {places}", 2)
+    lab.atoll(f"down reef {places} --discard")
+    lab.assert_clean("a")
+
 
 @pytest.mark.heavy
 def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: Machines) -> None:

@@ -31,6 +31,7 @@ def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, A
         "merged": merged,
         "budget": 100_000,
         "share_trained": merged / 100_000,
+        "left_tokens": 100_000 - merged,
         "tally": tally,
         "learners": {"a": learner, "b": learner},
         **other,

@@ -134,8 +134,8 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
         if wanted.out is not None:
             teardown.check_out(wanted.out)
         teardown.end(wanted, discards)
-    used = [on for on, parts in found.found.items() if parts and on != HERE]
-    rented = [on for on in used if found.places[on].is_always_paid]
+    used = dict.fromkeys([*(on for on, parts in found.found.items() if parts), *teardown.left_off])
+    rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
     if as_json:
         left = {on: {"parts": found.names_at(on), "why": why} for on, why in found.left.items()}
         print_json(
@@ -154,7 +154,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
         _print_results(teardown, discards)
         if rented:
             names = ", ".join(rented)
-            print(f"Atoll can't switch off {names}: if you rent them, end that yourself")
+            print(f"Atoll can't switch off {names}: end any rental yourself")
     if teardown.problems or found.left:
         raise typer.Exit(1)
 

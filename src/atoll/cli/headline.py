@@ -74,6 +74,9 @@ def summary_lines(status: Status, best: str = "") -> list[str]:
         line = f"{name:<{max(map(len, names))}}  {account.share_of(name):4.0%} of the training"
         cost = account.sites[name].cost
         lines.append(f"{line}, cost {cost:.2f}" if cost else line)
+    rest = account.cost - sum(site.cost for site in account.sites.values())
+    if 0.01 <= rest < account.cost:
+        lines.append(f"traffic, other machines and times without a syncer cost {rest:.2f}")
     lines += [account.comparison(short_duration), *data_seen(status)]
     lines.append(best and f"the best checkpoint is {best}")
     return [f"  {printable(line)}" for line in lines if line]

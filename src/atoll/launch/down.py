@@ -15,13 +15,21 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
 from atoll.core.syncer.state import FINISHING, INITIAL
 from atoll.launch.core import ANSWER_S, POLL_S
-from atoll.launch.earlier_model import NOTE, RECEIPT, earlier_export, leave_note
+from atoll.launch.earlier_model import (
+    NOTE,
+    RECEIPT,
+    earlier_export,
+    fetched_from,
+    leave_note,
+    note_in,
+)
 from atoll.launch.engines.calls import EngineError
 from atoll.launch.experiment import saved_experiment
 from atoll.launch.found_run import FoundRun
@@ -105,6 +113,16 @@ def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
     return poll
 
 
+def _refuse_given_up(run_id: str) -> None:
+    """The syncer's old machine may come back after the run is down."""
+    model = fetched_from([run_id])
+    if model and note_in(model).run_ids[-1] != run_id:
+        raise SettingsError(
+            f"the run went on without this syncer, and its model is in {model}. To clear the "
+            "machine, add --discard. That keeps the files that your command has written there"
+        )
+
+
 @dataclass(frozen=True)
 class WantedExport:
     """Where and how to save the model: the options of `atoll export`."""
@@ -129,6 +147,8 @@ class Teardown:
     """Where the user's files are that were neither fetched nor deleted."""
     cut_off: list[str] = field(default_factory=list)
     """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
+    left_off: list[str] = field(default_factory=list)
+    """The places that the run has used before the user left them off."""
     status: Status = field(default_factory=Status)
     """The run's last one, if its log could be read."""
     best: str = ""
@@ -162,6 +182,8 @@ class Teardown:
         run, invite = self.run, self.run.invite()
         if run.is_by_hand:
             run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
+        if invite is not None and not (discards or run.folder.invite.exists()):
+            _refuse_given_up(invite.run_id)
         output = self._output_folder()
         try:
             if invite is not None and invite.pass_.allows(Role.OPERATOR):
@@ -180,6 +202,8 @@ class Teardown:
             self._stop_all()
         if not self.problems:
             self._delete(invite)
+            if not run.left:
+                output.close()
 
     def rescue(self, out: Path) -> None:
         """Stop the run, and only fetch its exact weights. Raises EngineError."""
@@ -196,12 +220,14 @@ class Teardown:
         survey = Survey(self.run.places, self.run.folder)
         survey.ask([*(part.on for part in survey.unremoved())])
         survey.found |= self.run.found
+        self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
-            if part.on in survey.silent:
-                self.kept.append(f"{part.name} was left off, and {part.on} still doesn't answer")
-                continue
-            with self.run.noting(part.on):
-                self.kept += survey.remove(part, output)
+            if part.on not in survey.silent:
+                with self.run.noting(part.on):
+                    self.kept += survey.remove(part, output)
+        for on in survey.silent:
+            command = f"atoll down {self.run.name} --site {quote(on)} --discard"
+            self.kept.append(f"{on} still doesn't answer. If it comes back, clear it: {command}")
 
     def stop(self) -> Poll:
         """Only end the run and stop its parts. Returns the syncer's last status."""
@@ -379,7 +405,7 @@ class Teardown:
         out = wanted.out or next(free)
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, wanted.base, wanted.partial)
-        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_id))
+        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids))
         self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:

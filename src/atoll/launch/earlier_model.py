@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -39,7 +39,8 @@ class EarlierRun(msgspec.Struct, frozen=True):
     merges_as_new: bool
     layout: dict[str, Any]
     files: ModelFiles
-    run_id: str = ""
+    run_ids: tuple[str, ...] = ()
+    """The run's IDs so far. Each loss of its log has given it a new one."""
     training: str = ""
 
 
@@ -61,7 +62,7 @@ class Receipt(msgspec.Struct, frozen=True):
     """The digest of each file, as it was verified."""
 
 
-def leave_note(model: Path, parameters: Parameters, what: str, run_id: str) -> str:
+def leave_note(model: Path, parameters: Parameters, what: str, run_ids: Sequence[str]) -> str:
     """Make it possible to continue from the export in this folder. Returns the receipt's text."""
     note = EarlierRun(
         run=parameters.run,
@@ -70,7 +71,7 @@ def leave_note(model: Path, parameters: Parameters, what: str, run_id: str) -> s
         merges_as_new=parameters.merges_as_new,
         layout=parameters.layout.to_dict(),
         files=parameters.files,
-        run_id=run_id,
+        run_ids=tuple(run_ids),
         training=parameters.training,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
@@ -169,10 +170,10 @@ def last_fetched(run: str) -> Path | None:
 
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
-    """The last model in this folder that was fetched from a run with one of these IDs."""
+    """The last model in this folder that was fetched from a run that has had one of these IDs."""
     notes = {path.parent: note_in(path.parent) for path in Path().glob(f"*/{NOTE}")}
-    models = {note.fetched_at: model for model, note in notes.items() if note.run_id in run_ids}
-    return models[max(models)] if models else None
+    models = [model for model, note in notes.items() if {*note.run_ids} & {*run_ids}]
+    return max(models, key=lambda model: notes[model].fetched_at, default=None)
 
 
 def _receipts_of(run: str) -> dict[Path, Receipt]:

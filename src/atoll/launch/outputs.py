@@ -103,7 +103,7 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
         what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
         sentence = f"left {what} ({_size(left)}) in {folder} on {engine.on}"
         if any(CHECKPOINT.search(str(file.path)) for file in left):
-            sentence += ". Its checkpoints are whole there, but not here"
+            sentence += ". To resume from one of its checkpoints, you need these too"
         if command := engine.how_to_copy(folder):
             sentence += f". To get them: {command}"
         sentences.append(sentence)
@@ -121,10 +121,11 @@ def path_at_home(label: str, path: str) -> PurePosixPath:
 
 
 class OutputFolder:
-    """`NAME-output`. A repeated `atoll down` continues it, and another run gets a new one."""
+    """`NAME-output`. A repeated `atoll down` continues it, until the run is down."""
 
     def __init__(self, run: str, run_id: str, say: Callable[[str], None]) -> None:
-        self._origin, self._say = json.dumps({"run": run, "run_id": run_id}), say
+        self._run, self._say = run, say
+        self._origin = json.dumps({"run": run, "run_id": run_id})
         self.root = next(path for path in numbered(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
@@ -135,6 +136,11 @@ class OutputFolder:
     def _create(self) -> None:
         self.root.mkdir(exist_ok=True)
         (self.root / ORIGIN).write_text(self._origin, encoding="utf-8")
+
+    def close(self) -> None:
+        """The run is down. What a machine brings back later mustn't replace its page and logs."""
+        if self.root.exists():
+            write_whole(self.root / ORIGIN, json.dumps({"run": self._run}))
 
     def save(self, name: str, text: str) -> None:
         """Save a file of ours, such as a log, unless it is empty."""

@@ -32,7 +32,8 @@ class Onlooker:
     def __init__(self, run: FoundRun, stack: ExitStack) -> None:
         self.run, self._stack = run, stack
         self.watcher = Watcher(invite_at(run.folder.root))
-        self._reached_on = ""
+        self._reached = ""
+        """The place and the ID of the syncer that `watcher` asks. A move changes them."""
         self._asked_s = time.monotonic()
 
     def poll(self) -> Poll:
@@ -51,12 +52,14 @@ class Onlooker:
         run, on = self.run, self.run.syncer_on
         syncer, tunnel_s = run.states().get(SYNCER), 0
         try:
-            if self._reached_on != on and (syncer or self.watcher.invite.store):
+            if self._reached != f"{on} {run.folder.run_id}" and (
+                syncer or self.watcher.invite.store
+            ):
                 self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
-                self._reached_on = on
+                self._reached = f"{on} {run.folder.run_id}"
                 is_tunnel = syncer and syncer.is_active and on != HERE and not self.watcher.blobs
                 tunnel_s = 2 * CONNECT_S if is_tunnel else 0
-            if not self._reached_on:
+            if not self._reached:
                 return Poll({}, run.left.get(on, "its syncer isn't there"))
             if syncer and not syncer.is_active and self.watcher.blobs is None:
                 read_saved_status(self.watcher, run.places[on], self._stack)

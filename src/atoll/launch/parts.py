@@ -21,7 +21,7 @@ import tomli_w
 from atoll.core.marks import UNMARKED, divided
 from atoll.core.settings import SettingsError
 from atoll.launch.engines import USE_BUCKET, Engine, engine_at
-from atoll.launch.engines.calls import EngineError
+from atoll.launch.engines.calls import EngineError, PartError
 from atoll.launch.package import brought_for
 from atoll.node.part import Part, SshTunnel
 from atoll.node.tunnel import new_key, public_key
@@ -74,7 +74,7 @@ def about(names: str, on: str) -> Iterator[None]:
     try:
         yield
     except EngineError as error:
-        raise EngineError(f"{names} ({on}): {error}", error.output) from error
+        raise PartError(names, on, error) from error
 
 
 def hosts_for_syncer(file: SitesFile, places: Places) -> list[SiteTable]:
@@ -106,6 +106,15 @@ def syncer_table(file: SitesFile, places: Places, on: str) -> SiteTable:
             "or set [syncer] on to a machine that stays"
         )
     return table
+
+
+def set_up_as_before(syncer: Part, engine: Engine) -> Part:
+    """For a syncer that stays where the site was whose environment it uses."""
+    before = engine.read_syncer()
+    if before is None or not (syncer.brought and before.brought):
+        return syncer
+    table = replace(syncer.table, setup=before.table.setup, folder=before.table.folder)
+    return _with(syncer, table=table, brought=_with(syncer.brought, trainer=before.brought.trainer))
 
 
 def prices_of(file: SitesFile, places: Places) -> dict[str, object]:

@@ -46,8 +46,8 @@ class LogLostError(ValueError):
         heard, when = last_heard(states), ""
         if heard.account.at:
             at = shown_time(heard.account.at)
-            when = f" It was last heard on {at}, at {heard.progress:.0%}."
-        offer = "The run can go on from a site's copy of the model"
+            when = f" A site last heard of the run on {at}, at {heard.progress:.0%}."
+        offer = "It can go on from a site's copy of the model, usually a few minutes older"
         super().__init__(f"{why}.{when} {offer}, but loses {_losses(heard)}")
 
 

@@ -1,11 +1,8 @@
 """`atoll up`: makes the world match a run file, and follows the run. `core.py` decides.
 
-    survey    what each place has, and where the syncer goes     `survey.py`
-    check     every place answers, and has room                  nothing has changed yet
-    rescue    a site's copy of the model, if the log is lost     only if the user agrees
-    prepare   copy the working folder and Atoll, run the setup   nothing runs yet
-    remove    the parts whose places were left off
-    start     the syncer; then the sites, once they reach it     if need be, with `relay.py`
+    prepare   check the places, copy, and run the setup (`preparation.py`)
+    start     the syncer; then the sites, once they are known to reach it
+    follow    until no site is left
 
 Repeating this changes nothing. If a new part fails before all sites have taken a step, everything
 that this call has started is stopped again. A run that has merged nothing is then removed as well.
@@ -14,37 +11,29 @@ that this call has started is stopped again. A run that has merged nothing is th
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
-from functools import partial
-from pathlib import Path
-from typing import TypeVar, assert_never
-
-import msgspec
+from typing import assert_never
 
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file
-from atoll.launch import parts as making
 from atoll.launch.advice import under_up
 from atoll.launch.core import POLL_S, Action, Answers, EndRun, Fail, LaunchCore, Show, ToPart
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import Engine
-from atoll.launch.engines.calls import EngineError, SeveralErrors, last_line, printable
+from atoll.launch.engines.calls import EngineError, last_line, printable
 from atoll.launch.engines.cards import described_cards
 from atoll.launch.engines.here import Here
-from atoll.launch.outputs import OutputFolder, remove_part
+from atoll.launch.outputs import remove_part
 from atoll.launch.parts import Places, about, at_once
+from atoll.launch.preparation import Preparation
 from atoll.launch.reach import reaching, read_saved_status
-from atoll.launch.relay import end_relay, saved_relay, set_relay, start_relay
-from atoll.launch.rescue import LogLostError, rescue
+from atoll.launch.relay import end_relay
 from atoll.launch.site_news import SEARCHED_LINES, crash_in, latest_line, own_last_lines
 from atoll.launch.survey import Survey
 from atoll.launch.wanted import Wanted
-from atoll.launch.work import pack_work
-from atoll.node.keeper import UNREACHABLE
 from atoll.node.part import Part, PartState
 from atoll.protocol.invite import Invite, read_invite
-from atoll.protocol.site import MARKS
 from atoll.runs.progress import Incident, Progress
 from atoll.runs.run_folder import RUNS, invite_at
 from atoll.runs.sites import HERE, SYNCER
@@ -62,18 +51,12 @@ from atoll.runs.watcher import (
 )
 from atoll.store.log import documents
 from atoll.store.log.identity import delete_run
-from atoll.syncer.settings import SyncerSettings
 
-T = TypeVar("T")
 ALREADY_UP = (
     "is already up, so nothing was started. If you have changed something that it should use, add "
     "--continue or --new"
 )
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-RELAYED = (
-    "can't reach the syncer, so it connects through this machine, which has to stay on. After a "
-    "reboot, {}"
-)
 STAGES = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
 PHASES = {"waiting": "queued", "over": "finished"}
 """The user's words for what a site is doing."""
@@ -91,12 +74,10 @@ class Launch:
         self.page = ""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
-        self._prepared: list[Part] = []
-        self._problems: list[EngineError] = []
+        self._preparation = Preparation(wanted, self.places, self.core, self.say)
         self._shown_errors: set[str] = set()
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
-        self._settings: SyncerSettings
 
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident. It may quote another machine."""
@@ -131,23 +112,16 @@ class Launch:
     # ------------------------------------------------------------ starting
 
     def _start(self) -> Iterator[Progress]:
-        core, survey = self.core, (yield from self._survey())
-        places_before = {on for _, on in survey.recorded}
-        work = self._pack_work() if core.has_remote_parts else None
-        self._write_folder(survey)
+        core, preparation = self.core, self._preparation
+        yield from map(self._doing, preparation.make_parts())
+        preparation.write_folder()
         self._tie()
         due, syncer = core.due(), core.parts[SYNCER]
         if syncer not in due and core.has_ended:
             core.stage, self.was_over = "following", True
             return
-        if due:
-            yield self._doing(f"copying and setting up: {_names(due)}")
-            self._prepared = due
-            self._prepare_all(due, work)
-        self._raise_problems()
-        yield from self._remove_left_off(survey)
-        if syncer not in due and {*syncer.places} != places_before:
-            self._prepare(syncer, None)
+        yield from map(self._doing, preparation.prepare(due))
+        yield from map(self._doing, preparation.remove_left_off())
 
         yield self._doing("starting the syncer")
         self.began_s, core.last_event_at = time.monotonic(), time.time()
@@ -165,159 +139,6 @@ class Launch:
         if not core.started:
             self.say("run", ALREADY_UP)
 
-    def _survey(self) -> Generator[Progress, None, Survey]:
-        """Make the parts for the machines that the user has now, and check their places."""
-        wanted, folder = self.wanted, self.folder
-        if folder.run_id in folder.earlier_ids:  # a move was interrupted
-            folder.give_up_id()
-        wanted.check_folder()
-        yield self._doing("checking the sites")
-        survey = Survey(self.places, folder)
-        survey.ask_all(wanted.file)
-        on, why_lost = survey.place_syncer(wanted.file)
-        self._make_parts(survey, on)
-        # For a new run, the other machines are set up even so, to find all problems at once.
-        if not self.core.is_new or SYNCER not in self.core.parts:
-            self._raise_problems()
-        if why_lost:
-            if not wanted.may_lose_log:
-                raise LogLostError(why_lost, self.core.states)
-            yield self._doing(f"{why_lost}: fetching a site's copy of the model")
-            survey.give_up_silent(wanted.file)
-            rescue(self.name, folder, partial(self.say, ""))
-            survey.ask_again()
-            self._make_parts(survey, on)
-            self._raise_problems()
-        self._say_plan(survey, on)
-        return survey
-
-    def _make_parts(self, survey: Survey, syncer_on: str) -> None:
-        """Parts whose places have a problem are left out."""
-        wanted, core = self.wanted, self.core
-        self._settings, parts = wanted.settings_and_parts(self.places, syncer_on)
-        revoked, secrets = wanted.revoked_sites(), making.secrets_of(wanted.file)
-        digest = wanted.experiment.digest if wanted.experiment else ""
-        for part in parts:
-            of_sites = {} if part.is_syncer else {"experiment": digest, "continues": core.continues}
-            core.parts[part.name] = msgspec.structs.replace(part, secrets=secrets, **of_sites)
-        for name in revoked:
-            del core.parts[name]
-            self.say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
-        places = dict.fromkeys(part.table.on for part in core.parts.values())
-        survey.ask(places)
-        failed = self._noting_problems(lambda on: self._check(survey, on), places)
-        core.parts = {
-            name: part for name, part in core.parts.items() if part.table.on not in failed
-        }
-
-    def _check(self, survey: Survey, on: str) -> None:
-        """Check a place, and note what runs there."""
-        parts = [part for part in self.core.parts.values() if part.table.on == on]
-        with about(_names([part for part in parts if not part.is_syncer] or parts), on):
-            if on in survey.silent:
-                raise survey.silent[on]
-            self.core.parts.update({part.name: part for part in self.places[on].check(parts)})
-            found = survey.found[on]
-            if any(state.is_of_other_run(self.folder.run_ids) for state in found.values()):
-                raise EngineError(
-                    f"a run named {self.name!r} is already up there, but its folder isn't "
-                    f"{self.folder.root}: pass that with --dir, use another name, or end that run "
-                    f"with `atoll down {self.name} --site {on}`"
-                )
-        self.core.states |= {part.name: found[part.name] for part in parts if part.name in found}
-
-    def _noting_problems(self, function: Callable[[T], None], items: Collection[T]) -> list[T]:
-        """Call a function for all items at once. Returns those for which it has failed."""
-
-        def attempt(item: T) -> EngineError | None:
-            try:
-                function(item)
-            except EngineError as error:
-                return error
-            return None
-
-        errors = at_once(attempt, items)
-        self._problems += filter(None, errors)
-        return [item for item, error in zip(items, errors, strict=True) if error]
-
-    def _raise_problems(self) -> None:
-        if len(self._problems) == 1:
-            raise self._problems[0]
-        for error in self._problems:
-            if error.output.strip().count("\n"):  # the last line is in the table
-                self.say(str(error).partition(" (")[0], "has printed:", crash_in(error.output, ""))
-        if self._problems:
-            raise SeveralErrors(self._problems)
-
-    def _say_plan(self, survey: Survey, on: str) -> None:
-        parts, before = self.core.parts.values(), dict(survey.recorded).get(SYNCER, on)
-        marked = {part.table.command: part.name for part in parts if MARKS in part.table.env}
-        if marked:  # with `{site}`, they differ
-            command, name = next(iter(marked.items()))
-            self.say(name if len(marked) > 1 else "each site", "runs this command:", command)
-        if self._problems:
-            names = ", ".join(str(error).partition(" (")[0] for error in self._problems)
-            self.say(names, "can't start. The other machines are checked too, before we say why")
-        if before != on:
-            self.say(SYNCER, f"moves from {before} to {on}")
-        elif on not in (HERE, *survey.named_in(self.wanted.file)):
-            self.say(SYNCER, f"stays on {on}, which has the run's model: keep that machine")
-
-    def _write_folder(self, survey: Survey) -> None:
-        """Bring the run's folder up to date, and give the parts their keys."""
-        core, parts = self.core, list(self.core.parts.values())
-        ways = making.ways_of(parts, self.places)
-        self.wanted.write_folder(self._settings, parts[0], core.has_remote_parts)
-        for name, on in survey.record([(part.name, part.table.on) for part in parts]):
-            if name != SYNCER:
-                self.say(name, f"is left off, and {on} doesn't answer: the run goes on without it")
-        places = tuple(dict.fromkeys(on for _, on in survey.recorded))
-        parts[0] = msgspec.structs.replace(parts[0], places=places)
-        parts = making.with_keys(parts, ways, self._engine(SYNCER))
-        core.parts = {part.name: self.wanted.adapt(part) for part in parts}
-        relay = saved_relay(self.folder)
-        if relay is not None:
-            self._relay(
-                [on for on in relay.places if on in places and relay.syncer_on == places[0]]
-            )
-
-    def _relay(self, places: list[str]) -> None:
-        """Have the sites at these places reach the syncer through this machine."""
-        if not places:
-            end_relay(self.folder)
-            return
-        port = set_relay(self.folder, self.core.parts[SYNCER], places, self.places).port
-        for name, part in self.core.parts.items():
-            if part.table.on in places and not (part.is_syncer or part.is_relayed):
-                self.core.parts[name] = making.relayed(part, port)
-                self.say(name, RELAYED.format(self.wanted.repeat))
-
-    def _connect(self, sites: list[Part]) -> list[Part]:
-        """See to it that these sites and the missing ones reach the syncer. Returns all that have
-        to be started now.
-        """
-        core, syncer, due = self.core, self.core.parts[SYNCER], {part.name for part in sites}
-        in_doubt = {*due, *core.status.get("missing", ())}
-        start_relay(self.folder)
-        failed = self._noting_problems(
-            self._probe, [name for name in core.sites if name in in_doubt]
-        )
-        can_relay = syncer.table.on == HERE or self._engine(SYNCER).takes_tunnels
-        may_help = all(UNREACHABLE in str(error) for error in self._problems)
-        if failed and can_relay and may_help and not (syncer.has_store or syncer.table.address):
-            self._problems.clear()
-            before = [name for name, part in core.parts.items() if part.is_relayed]
-            self._relay(sorted({self._engine(name).on for name in (*before, *failed)}))
-            start_relay(self.folder)
-            changed = [
-                part for part in core.parts.values() if part.is_relayed and part.name not in before
-            ]
-            self._prepare_all(changed, None)
-            self._noting_problems(self._probe, failed)
-            due |= {part.name for part in changed}
-        self._raise_problems()
-        return [part for part in core.parts.values() if part.name in due]
-
     def _start_sites(self, sites: list[Part]) -> Iterator[Progress]:
         assert self._watcher is not None
         invite = self._watcher.invite
@@ -327,7 +148,7 @@ class Launch:
             for part in sites:  # or the syncer may stop while they start
                 with suppress(RefusedHereError):  # this one hadn't given up
                     ask_to_retire(invite, part.name)
-        sites = self._connect(sites)
+        sites = self._preparation.connect(sites)
         at_once(self._restart, sites)
         self._show_cards(sites)
         self.core.await_sites(time.monotonic())
@@ -357,32 +178,6 @@ class Launch:
         self.progress.last_lines.clear()
         delete_file(self.folder.earlier_model)
 
-    def _pack_work(self) -> bytes:
-        tables = [part.table for part in self.core.parts.values()]
-        work = pack_work(Path.cwd(), " ".join(f"{table.setup} {table.command}" for table in tables))
-        for path in work.withheld:
-            self.say(
-                "run", f"keeps {path} here: pass on its values with --secret, or name it in --setup"
-            )
-        return work.packed
-
-    def _remove_left_off(self, survey: Survey) -> Iterator[Progress]:
-        """Those that don't answer are tried again by the next `up`, and by `down`."""
-        output = OutputFolder(self.name, self.folder.run_ids[0], partial(self.say, ""))
-        for part in survey.unremoved():
-            if part.on in survey.silent:
-                continue
-            yield self._doing(f"removing {part.name} from {part.on}")
-            try:
-                sentences = survey.remove(part, output)
-            except EngineError as error:
-                self.say(part.name, f"can't be removed from {part.on}, and may cost money: {error}")
-                continue
-            has_files = (output.root / f"{part.name}.log").exists()
-            where = f". Its log and its files are in {output.root}" if has_files else ""
-            for sentence in (f"is removed from {part.on}{where}", *sentences):
-                self.say(part.name, sentence)
-
     def _remove(self, name: str, on: str) -> None:
         for sentence in remove_part(self.places[on], name):
             self.say(name, sentence)
@@ -397,29 +192,6 @@ class Launch:
                 with suppress(RefusedHereError):
                     ask_to_retire(invite, name)
                 delete_file(path)
-
-    def _prepare_all(self, parts: list[Part], work: bytes | None) -> None:
-        """In turn at each machine, because two setups may install into one folder."""
-        by_machine: dict[str, list[Part]] = {}
-        for part in parts:
-            by_machine.setdefault(self.places[part.table.on].syncer_on, []).append(part)
-
-        def prepare(there: list[Part]) -> None:
-            for part in sorted(there, key=lambda part: part.is_syncer):  # an error names a site
-                self._prepare(part, work)
-
-        # Machines may also share a home folder, so the first one is alone.
-        machines = list(by_machine.values())
-        self._noting_problems(prepare, machines[:1])
-        self._noting_problems(prepare, machines[1:])
-
-    def _prepare(self, part: Part, work: bytes | None) -> None:
-        with about(part.name, part.table.on):
-            self.places[part.table.on].prepare(part, work)
-
-    def _probe(self, name: str) -> None:
-        with about(name, self._engine(name).on):
-            self._engine(name).probe(self.core.parts[name])
 
     def _restart(self, part: Part) -> None:
         engine = self.places[part.table.on]
@@ -484,7 +256,7 @@ class Launch:
         has_model = goes_on or (has_merged and not self.core.was_stopped)
         if self.core.is_new and self.folder.invite.exists():
             if not has_model and all(done):
-                done = [attempt(self._remove, part) for part in self._prepared]
+                done = [attempt(self._remove, part) for part in self._preparation.prepared]
             if has_model or not all(done):
                 self.say(
                     "run",
@@ -517,7 +289,8 @@ class Launch:
             for action in core.handle(self._look()):
                 self._carry_out(action)
             progress.status = core.status
-            progress.parts = {name: _doing_of(core.answering.get(name)) for name in core.sites}
+            started = () if stage == "syncer" else core.sites
+            progress.parts = {name: _doing_of(core.answering.get(name)) for name in started}
             progress.running = sum(site.phase == "running" for site in core.sites.values())
             for name in progress.last_lines.keys() - core.starting.keys():
                 del progress.last_lines[name]
@@ -620,7 +393,3 @@ def _doing_of(state: PartState | None) -> str:
     if state.phase == "running":
         return STAGES.get(state.node.stage, state.node.stage)
     return PHASES.get(state.phase, state.phase)
-
-
-def _names(parts: list[Part]) -> str:
-    return ", ".join(part.name for part in parts)

@@ -76,11 +76,11 @@ def as_unknown(
 
 
 def _what_to_do(states: Mapping[str, PartState], on: str, repeat: str) -> str:
-    syncer, if_gone = states.get(SYNCER), f"If {on} is gone for good, {repeat} without it"
+    syncer, if_gone = states.get(SYNCER), f"If {on} is gone for good, leave it out and {repeat}"
     if syncer is None and not states:
         return f"No machine of the run answers. If this one is offline, the run goes on. {if_gone}"
     if syncer is None:
-        return f"The syncer's machine doesn't answer. {if_gone}, and the run goes on at the others"
+        return f"The syncer's machine doesn't answer. {if_gone}: the run goes on at the others"
     if _is_coming(syncer):
         return "The syncer is being started again"
     if syncer.is_active:

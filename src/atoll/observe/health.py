@@ -208,7 +208,7 @@ def _left_s(status: Status, tokens_per_s: float) -> float | None:
         return shares_left_s
     if not (status.get("budget") and tokens_per_s):
         return None
-    return status["budget"] * (1 - status.get("share_trained", 0.0)) / tokens_per_s
+    return status["left_tokens"] / tokens_per_s
 
 
 def _tokens_per_s(status: Status) -> float:

@@ -45,8 +45,10 @@ class Bill:
             self._so_far = usage.cost + usage.price_per_hour * down_s / HOUR_S
             self.per_hour = usage.price_per_hour
             self._context.log.usage = usage
+            if not usage.price_per_hour:  # the run had ended
+                self._site_prices = {}
             for name, site in last.sites.items():
-                if name in self._site_prices and usage.price_per_hour:
+                if name in self._site_prices:
                     self._site_costs[name] += site.price_per_hour * (time.time() - last.at) / HOUR_S
             if usage.training_since is not None:  # the saved status may be damaged
                 driver.times.setdefault(TRAINING, usage.training_since)

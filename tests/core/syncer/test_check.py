@@ -66,7 +66,7 @@ def test_samples_from_different_places_are_not_compared() -> None:
     report(run, "a", "moor", 16)
     assert run.core.status()["findings"] == [
         "the model has received 256 rows at a, 256 rows at b",
-        "the sites' batches differed in 1 comparison",
+        "the sites' batches differed, as they should (1 compared)",
     ]
 
 

@@ -70,7 +70,7 @@ def findings(state: SyncerState) -> list[str]:
     counts = [f"{count:,} rows at {name}" for name, count in sorted(rows.items()) if count]
     lines = [f"the model has received {enumerated(counts)}"] if counts else []
     if count := state.tally.compared:
-        lines.append(f"the sites' batches differed in {count:,} comparison{'s' * (count > 1)}")
+        lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
     elif len(rows) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     return lines

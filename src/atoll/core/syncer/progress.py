@@ -76,6 +76,8 @@ def share_of(amount: float, state: SyncerState, run: RunSettings) -> float:
 
 def shown(state: SyncerState, run: RunSettings) -> float:
     """The progress for people, who don't count a step before it has ended."""
+    if not state.length.total(run):
+        return run.share_skipped
     under_way = math.fsum(
         member.counts * member.said.steps_ahead * step_worth(state, run, member)
         for member in state.roster.everybody()

@@ -49,6 +49,7 @@ class CoreStatus(TypedDict, total=False):
     share_merged: float
     """Of all that was trained. The rest is on its way, was lost, or ran too far ahead."""
     share_trained: float
+    left_tokens: float
     """From 0 to 1, with work that isn't merged yet."""
     share_done: float
     """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
@@ -93,10 +94,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or shares.slowed_by(state, settings, run)
         or pace
     )
-    spent, length = (
-        state.length.skipped(run) + state.spent,
-        state.length.skipped(run) + state.length.total(run),
-    )
+    skipped = state.length.skipped(run)
+    spent, length = skipped + state.spent, skipped + state.length.total(run)
     final_tokens, share_trained = _final_tokens(state, run), progress.shown(state, run)
     if not state.length.limit(run) and state.why.startswith(ALL_FINISHED):
         length, final_tokens = spent, state.merged  # the length was only an estimate
@@ -128,6 +127,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "budget_steps": 0 if run.budget_tokens else state.length.in_config_steps(length, run),
         "share_merged": min(1.0, shares.share_counted(state) * state.merged / max(1, trained)),
         "share_trained": share_trained,
+        "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
         "share_done": _share_done(state, run),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),

@@ -26,14 +26,21 @@ class NoModelError(EngineError):
     """The run's log is lost, and no place that answers has a copy of the model."""
 
 
+class PartError(EngineError):
+    """An error that says which parts it concerns, and their place."""
+
+    def __init__(self, names: str, on: str, error: EngineError) -> None:
+        self.names, self.who, self.why = names, f"{names} ({on})", str(error)
+        super().__init__(f"{self.who}: {self.why}", error.output)
+
+
 class SeveralErrors(EngineError):
     """Several places have a problem. `table` has a row for each."""
 
-    def __init__(self, errors: Sequence[EngineError]) -> None:
+    def __init__(self, errors: Sequence[PartError]) -> None:
         super().__init__(f"there are {len(errors)} problems, so nothing was started:")
-        rows = [str(error).partition("): ") for error in errors]
-        width = max(len(who) for who, _, _ in rows) + 1
-        self.table = [f"{who + ')':<{width}}  {' '.join(why.split())}" for who, _, why in rows]
+        width = max(len(error.who) for error in errors)
+        self.table = [f"{error.who:<{width}}  {' '.join(error.why.split())}" for error in errors]
 
 
 def printable(text: str) -> str:

@@ -119,10 +119,11 @@ class Shell:
 
     def _check(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
-            raise EngineError(
-                f"can't log in to {self.login} ({last_line(errors)}): make `ssh "
-                f"{' '.join(self.to)}` work without a password or a question"
-            )
+            why, command = last_line(errors), f"`ssh {' '.join(self.to)}`"
+            fix = f"make {command} work without a password or a question"
+            if "connect to host" in why:
+                fix = f"check that it is on, and that {command} reaches it"
+            raise EngineError(f"can't log in to {self.login} ({why}): {fix}")
         if exit_code:
             why = last_line(errors or output) or f"a command has failed with code {exit_code}"
             raise EngineError(why, output + errors)
