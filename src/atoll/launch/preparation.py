@@ -43,7 +43,7 @@ RELAYED = (
 )
 
 
-class Say(Protocol):
+class Announcer(Protocol):
     """Shows a sentence about a part or the run, and what it has printed."""
 
     def __call__(self, name: str, what: str, output: str = "") -> None: ...
@@ -55,7 +55,7 @@ class Preparation:
     _survey: Survey
     _settings: SyncerSettings
 
-    def __init__(self, wanted: Wanted, places: Places, core: LaunchCore, say: Say) -> None:
+    def __init__(self, wanted: Wanted, places: Places, core: LaunchCore, say: Announcer) -> None:
         self._wanted, self._places, self._core, self._say = wanted, places, core, say
         self._run, self._folder = wanted.file.name, wanted.folder
         self._work: bytes | None = None

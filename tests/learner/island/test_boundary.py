@@ -199,6 +199,7 @@ def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None
 def test_saved_shard_is_only_used_if_it_is_sound(
     harm: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "atoll")
     with started(mixed(), tmp_path) as jobs:
         values = torch.randint(9, (jobs.model.layout.numel,)).float()
         at_one_boundary(jobs, install(jobs, values, version=7))
