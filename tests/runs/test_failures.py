@@ -99,7 +99,9 @@ class Story:
         assert self.link.stdout.readline().strip() == "ok"
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        os.kill(pid_of(self.orders, name), number)
+        pid = pid_of(self.orders, name)
+        assert pid, f"{name} isn't running, and 0 would mean our own processes"
+        os.kill(pid, number)
 
 
 @pytest.fixture(scope="module")

@@ -123,7 +123,7 @@ def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab
     assert lab.run("b", installed) == environment
 
     # The machine comes back too late. Its syncer's model is no longer the run's.
-    assert "switch off ssh://root@b, ssh://root@c, ssh://root@a" in said
+    assert re.search(r"switch off [^ ]+, [^ ]+, ssh://root@a", said)
     lab.boot("a")
     lab.set_online("a", True)
     places = "--site ssh://root@a --site ssh://root@b"

@@ -73,7 +73,7 @@ class DemoFile:
     def sites(self, folder: RunFolder) -> SitesFile:
         """What to start for a run in this folder."""
         own = RunFolder(folder.root.absolute())
-        command = [sys.executable, "-m", "atoll", "learner", *words_of(table_of(self.train))]
+        command = [sys.executable, "-P", "-m", "atoll", "learner", *words_of(table_of(self.train))]
         command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(own.tapes)]
         sites = [
             {
