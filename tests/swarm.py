@@ -152,6 +152,7 @@ def _draw_world(dice: random.Random, seed: int, slower: float) -> World:
         islands = [_slowed(island, slower, processes.choice([1, 1, 2])) for island in islands]
         conditions = replace(conditions, merge_s=slower * conditions.merge_s)
         run = replace(run, max_held_s=max(1, slower) * run.max_held_s)
+        run = replace(run, patience_s=max(1, slower) * run.patience_s)
         rarer = max(1, math.sqrt(slower))  # or heartbeats would be nearly all that is simulated
         beat_s, silence_s = rarer * settings.beat_s, rarer * settings.silence_s
         settings = replace(settings, beat_s=beat_s, silence_s=silence_s)

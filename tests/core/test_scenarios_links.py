@@ -253,7 +253,7 @@ def test_rounds_wait_for_the_syncers_own_merging() -> None:
 
 @pytest.mark.slow
 def test_site_whose_link_was_too_slow_for_long_counts_again_when_it_recovers() -> None:
-    run = start(5e8, [*[NEAR] * 3, link(2)], 3000).go(2400.0)
+    run = start(5e8, [*[NEAR] * 3, link(2)], 3000, patience_s=3600.0).go(2400.0)
     thin = run.world.learners["d"]
     assert "d" in run.syncer.state.pace.too_slow and period(run) <= 24 and not thin.over_code
     thin.island = replace(thin.island, link=NEAR)

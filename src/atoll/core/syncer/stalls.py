@@ -7,8 +7,9 @@ Each trusted site has three clocks. With the defaults, and steps of a second:
     in the loop, since a step        30 minutes    a deadlock, or a scaler that skips every step
     in the loop, since a merge       34 minutes    a link that never suffices
 
-The first steps get an hour too, because they may compile. Slow steps add to the limits. A large
-model adds the time for one fragment at about 1 Mbit/s, because a merge of any fragment is enough.
+The first steps get an hour too, because they may compile. Slow steps and long rounds add to the
+limits. A large model adds the time for one fragment at about 1 Mbit/s, because a merge of any
+fragment is enough.
 
 The clocks only move when a site reports. So they stand still while the site or the syncer is away,
 and a run without sites waits: they may be in a queue, and cost nothing.
@@ -23,7 +24,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing
 from atoll.core.syncer.progress import MISSED_CALLS
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import INITIAL, SyncerState
+from atoll.core.syncer.state import INITIAL, NEVER, SyncerState
 from atoll.core.syncer.timing import pacing_step_s
 
 MOST_SKIPPED = 30
@@ -54,9 +55,10 @@ def note_report(
 
 def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether merges wait for something that has a deadline of its own."""
-    if pacing.is_paused(state):
+    if pacing.is_paused(state) or state.held_since_s != NEVER:
         return True
-    return settings.quorum > 1 and any(each.said.busy or not each.step for each in state.trusted())
+    pausing = (each.said.busy or not each.step or each.state == AWAY for each in state.trusted())
+    return settings.quorum > 1 and any(pausing)
 
 
 def why_stalled(
@@ -84,12 +86,22 @@ def why_stalled(
         return Reason(
             code, f"{text}. {IF_NORMAL.format('patience_s' if steps_s else 'max_held_s')}"
         )
-    round_s = settings.H * max(member.pace_s, pacing_step_s(state, settings))
-    limit_s = run.patience_s + MISSED_CALLS * round_s + run.fragment_s
+    missed_s = MISSED_CALLS * max(member.pace_s, pacing_step_s(state, settings))
+    limit_s = run.patience_s + settings.H * missed_s + run.fragment_s
+    if _is_merging(state, limit_s):  # so the rounds that the links need are of use
+        limit_s += state.paced_steps * missed_s
+    elif share == 1 and not is_hopeless(state, settings, run):
+        return None  # no single site is to blame
     if steps_s and clocks.unmerged_s > share * limit_s:
         text = f"no work of {name} has been merged for {_minutes(clocks.unmerged_s)}"
         return Reason(STALLED, f"{text}. Check its link, and the syncer's log")
     return None
+
+
+def _is_merging(state: SyncerState, within_s: float) -> bool:
+    """Whether any trusted site's work has been merged lately."""
+    merged = (each for each in state.trusted() if each.merged_tokens and each.state != AWAY)
+    return any(state.sites[each.name].clocks.unmerged_s <= within_s for each in merged)
 
 
 def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
