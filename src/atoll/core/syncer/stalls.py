@@ -19,12 +19,13 @@ A loop that hangs after its work has counted is `HUNG`, and its supervisor start
 
 from __future__ import annotations
 
+from atoll.core.events import NEVER
 from atoll.core.reasons import HUNG, STALLED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import pacing
 from atoll.core.syncer.progress import MISSED_CALLS
 from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import INITIAL, NEVER, SyncerState
+from atoll.core.syncer.state import INITIAL, SyncerState
 from atoll.core.syncer.timing import pacing_step_s
 
 MOST_SKIPPED = 30

@@ -79,9 +79,6 @@ class Slurm(ShellEngine):
         return JOB.format(options="\n".join(lines))
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        self._first.run(
-            "sinfo >/dev/null || { echo 'there is no Slurm there: name a login node' >&2; false; }"
-        )
         for part in parts:
             try:
                 self._first.run("sbatch --test-only", data=self._job(part).encode())
@@ -104,7 +101,9 @@ class Slurm(ShellEngine):
         self._first.run(code, part.name, self._job(part).encode())
 
     def unchecked_states(self) -> dict[str, PartState]:
-        queue = self._first.run(f"{QUEUE} --format '%T|%r|%j'")
+        code = f"""{QUEUE} --format '%T|%r|%j' ||
+            {{ echo 'there is no Slurm there, or it is down: name a login node' >&2; false; }}"""
+        queue = self._first.run(code)
         found = self._first.folders()
         for state, why, job in re.findall(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$", queue):
             name = job.removeprefix(self._job_name(""))
