@@ -76,6 +76,7 @@ nav:
       - When something fails: docs/failures.md
       - Security: SECURITY.md
       - How it works: docs/method.md
+      - Try your own method: docs/simulate.md
       - Results: docs/results.md
   - Reference:
       - Settings: docs/settings.md

@@ -3,7 +3,7 @@
     python studies/liars.py --trusted 1 2    # four guests lie
     python studies/liars.py --trusted 7 --liars 1 --are-trusted
 
-A tiny new model is trained with default settings (`sites.py`). Each row compares its held-out loss
+A tiny new model is trained with default settings. Each row compares its held-out loss
 with that of the honest sites alone. The liars are honest for the first third of the run. Later,
 every honest site hangs for a while. A row takes about 15 seconds for each trusted site.
 """
@@ -19,11 +19,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from atoll.core.effects import Merge
-from atoll.core.ids import Cut
-from atoll.tensors import FragmentLayout
-from own_data.tasks import TASKS, Task
-from sites import Cell, Sites
+import atoll
+from atoll.simulator.training.site import Upload
+from own_data.tasks import TASKS, Problem
 
 NUM_STEPS = 300
 """For each trusted site."""
@@ -35,11 +33,12 @@ class Known:
     """What a liar knows about a fragment."""
 
     work: Tensor
-    model: Tensor
-    last_change: Tensor
-    """From the previous published version to the newest."""
-    version: int
-    layout: FragmentLayout
+    """What it has added to the model."""
+    upload: Upload
+
+    @property
+    def model(self) -> Tensor:
+        return self.upload.model
 
     def like_work(self, direction: Tensor) -> Tensor:
         """This direction, as strong as the work."""
@@ -52,13 +51,13 @@ class Known:
 
     def spike(self) -> Tensor:
         """All the strength against one of the largest values, another one in each merge."""
-        target = self.model.abs().argsort(descending=True)[self.version % len(self.model)]
+        target = self.model.abs().argsort(descending=True)[self.upload.version % len(self.model)]
         return self.like_work(-self.model * (torch.arange(len(self.model)) == target))
 
     def against_vectors(self) -> Tensor:
         """The work, but with the gains of the norms pushed down as fast as any value changes."""
         lie = self.work.clone()
-        for piece in self.layout.pieces:
+        for piece in self.upload.pieces:
             if piece.kind == "vector":
                 lie[piece.offset : piece.stop] = -self.work.abs().max()
         return lie
@@ -75,54 +74,32 @@ LIES: dict[str, Lie] = {
     "70% work, the rest shrinks the model": lambda k: 0.7 * (k.work - k.like_work(k.model)),
     "their work, and a push on one value": lambda k: k.work + k.spike(),
     "their work, and a push on the norms": Known.against_vectors,
-    "the opposite in every fourth merge": lambda k: k.work if k.version % 4 else -3 * k.work,
-    "the model's last change": lambda k: 3 * k.last_change,
+    "the opposite in every fourth merge": lambda k: k.work if k.upload.version % 4 else -3 * k.work,
+    "the model's last change": lambda k: 3 * k.upload.last_change,
 }
 
 
-class Lying(Sites):
+def sent_by(lie: Lie, upload: Upload) -> Tensor:
+    if upload.progress <= 1 / 3:
+        return upload.pseudo_gradient
+    return -lie(Known(-upload.pseudo_gradient, upload))
+
+
+def loss_with(
+    problem: Problem, num_honest: int, num_liars: int, are_trusted: bool, lie: str, share: float
+) -> float:
     """The last sites send a lie, if there is one."""
-
-    def __init__(
-        self, task: Task, num_honest: int, num_liars: int, are_trusted: bool, lie: str, share: float
-    ):
-        num_trusted = num_honest + (num_liars if are_trusted else 0)
-        task.budget_steps = NUM_STEPS * num_trusted
-        cell = Cell(task.name, num_honest + num_liars, True, "equal")
-        super().__init__(task, cell, 0, protocol={"M": num_trusted, "guest_share": share})
-        self.liars, self.lie = self.names[num_honest:], lie
-        self._before: dict[int, Tensor] = {}
-        for number, name in enumerate(self.names):
-            node = self.world.learners[name]
-            if name in self.liars:
-                node.island = replace(node.island, is_guest=not are_trusted)
-            else:
-                at_s = 0.4 * NUM_STEPS + number * HANG_S / num_honest
-                self.world.clock.at(at_s, partial(node.stall, HANG_S))
-
-    def start(self, learner: str) -> None:
-        super().start(learner)
-        self.sites[learner].loop.rows = torch.arange(len(self.task.parts))
-
-    def is_lying(self, learner: str) -> bool:
-        return bool(self.lie) and learner in self.liars and self.sites[learner].progress > 1 / 3
-
-    def step(self, learner: str) -> int:
-        is_boasting = self.lie == FALSE_COUNTS and self.is_lying(learner)
-        return super().step(learner) * (50 if is_boasting else 1)
-
-    def upload(self, cut: Cut) -> bytes:
-        body, published = super().upload(cut), self.states[cut.fragment].published
-        if self.is_lying(cut.id.learner):
-            model, layout = published.values, self.layout.fragments[cut.fragment]
-            change = model - self._before[cut.fragment]
-            known = Known(self.sent[str(cut.id)], model, change, published.version, layout)
-            self.sent[str(cut.id)] = LIES[self.lie](known)
-        return body
-
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-        self._before[order.fragment] = self.states[order.fragment].published.values
-        return super().merge(order, contributions)
+    site = atoll.SimulatedSite(1.0, rows=torch.arange(len(problem.parts)))
+    times_s = [0.4 * NUM_STEPS + number * HANG_S / num_honest for number in range(num_honest)]
+    honest = [replace(site, failures=[atoll.Failure("hung", at_s, HANG_S)]) for at_s in times_s]
+    liar = replace(
+        site, is_guest=not are_trusted, sends=partial(sent_by, LIES[lie]) if lie else None
+    )
+    if lie == FALSE_COUNTS:
+        liar = replace(liar, failures=[atoll.Failure("miscounting", NUM_STEPS / 3)])
+    task = problem.task(loop="endless", steps=NUM_STEPS * (num_honest + num_liars * are_trusted))
+    sites, settings = honest + [liar] * num_liars, {"protocol": {"guest_share": share}}
+    return atoll.simulate(task, sites, settings=settings, num_scores=1).curve.score
 
 
 def main() -> None:
@@ -136,11 +113,10 @@ def main() -> None:
     torch.set_num_threads(1)
     task = TASKS["new model"]()
     for num_honest in given.trusted:
-        alone = Lying(task, num_honest, 0, False, "", given.share).run()
+        alone = loss_with(task, num_honest, 0, False, "", given.share)
         for lie in ("", *LIES):
             if re.search(given.only, lie or "honest work"):
-                sites = Lying(task, num_honest, given.liars, given.are_trusted, lie, given.share)
-                loss = sites.run()
+                loss = loss_with(task, num_honest, given.liars, given.are_trusted, lie, given.share)
                 print(f"| {num_honest} | {lie or 'honest work'} | {loss / alone - 1:+.1%} |")
 
 

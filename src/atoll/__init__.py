@@ -32,12 +32,17 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.protocol.invite import Invite as Invite
     from atoll.runs.begin import begin as begin
     from atoll.runs.follow import follow as follow
+    from atoll.simulator.training.run import simulate as simulate
+    from atoll.simulator.training.site import Failure as Failure
+    from atoll.simulator.training.site import SimulatedSite as SimulatedSite
+    from atoll.simulator.training.task import Task as Task
 
 __version__: Final = "0.5.0"
 
 _PUBLIC: Final[dict[str, str]] = {
     "Assignment": "atoll.core.job",
     "Data": "atoll.core.job",
+    "Failure": "atoll.simulator.training.site",
     "Invite": "atoll.protocol.invite",
     "Job": "atoll.core.job",
     "JoinError": "atoll.learner",
@@ -45,8 +50,10 @@ _PUBLIC: Final[dict[str, str]] = {
     "Library": "atoll.jobs.library",
     "LinkError": "atoll.links",
     "RunRules": "atoll.core.job",
+    "SimulatedSite": "atoll.simulator.training.site",
     "Site": "atoll.jobs.site",
     "SiteOptions": "atoll.learner",
+    "Task": "atoll.simulator.training.task",
     "assign": "atoll.core.job",
     "attach": "atoll.jobs.attach",
     "begin": "atoll.runs.begin",
@@ -57,6 +64,7 @@ _PUBLIC: Final[dict[str, str]] = {
     "lr_by_progress": "atoll.learner",
     "lr_lambda": "atoll.learner",
     "own_folder": "atoll.jobs.own_files",
+    "simulate": "atoll.simulator.training.run",
     "wrap": "atoll.patching",
 }
 """Maps each public name to the module that provides it."""

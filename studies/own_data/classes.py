@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -21,12 +21,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 from torch import Tensor
 
-from atoll.core.job import Data, Job
-from atoll.core.plans import Plan
+import atoll
 from atoll.core.syncer import shares
 from common import parser_of, write_results
+from own_data.cases import Cell
 from own_data.tasks import Classifier, Mlp
-from sites import Cell, Sites, alone
 
 NUM_SEEDS = 2
 Result = dict[str, Any]
@@ -38,19 +37,11 @@ class Split(Cell):
 
     num_classes: tuple[int, ...] = ()
 
-    def rows(self, task: Any, site: int) -> Tensor:
+    def rows(self, problem: Any, site: int) -> Tensor:
         first = sum(self.num_classes[:site])
-        is_own = (first <= task.labels) & (task.labels < first + self.num_classes[site])
+        is_own = (first <= problem.labels) & (problem.labels < first + self.num_classes[site])
         rows: Tensor = is_own.nonzero()[:, 0]
         return rows
-
-
-class PlannedSites(Sites):
-    """Sites that tell the run how much data they have."""
-
-    def plan(self, learner: str) -> Plan:
-        num_rows = len(self.cell.rows(self.task, self.names.index(learner)))
-        return Plan.of(Job(Data(num_rows=num_rows, digest=learner), steps=self.task.budget_steps))
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,12 +58,15 @@ class Row:
 
 
 DIES, WRONG_LABELS = "the last site dies half-way", "half of the last site's labels are random"
-TOLD = '`data = "unlike"`'
+TOLD, NEW = '`data = "unlike"`', '`start = "new"`'
 ROWS = (
     Row(Mlp, (5, 5)),
     Row(Mlp, (7, 2, 1)),
     Row(Mlp, (3, 3, 2, 2)),
     Row(Mlp, (3, 3, 2, 2), TOLD),
+    Row(Mlp, (5, 5), NEW),
+    Row(Mlp, (7, 2, 1), NEW),
+    Row(Mlp, (3, 3, 2, 2), NEW),
     Row(Mlp, (5, 5), DIES),
     Row(Mlp, (5, 5), WRONG_LABELS),
     Row(Classifier, (4, 4)),
@@ -94,16 +88,18 @@ def with_wrong_labels(task: Any, rows: Tensor) -> None:
 def together(task: Any, row: Row, split: Split, seed: int) -> Result:
     """The accuracy of a run's model: on all classes, and on those of the site that fares worst."""
     run_file = {"max_held_s": 150.0, "data": "unlike" if row.special == TOLD else "auto"}
-    sites = PlannedSites(task, split, seed, run=run_file)
+    run_file["start"] = "new" if row.special == NEW else "auto"
+    sites, config = split.sites(task), task.task(accumulation=1)
     if row.special == DIES:
-        sites.world.clock.at(sites.planned_s / 2, sites.world.learners[sites.names[-1]].kill)
-    score = sites.run()
+        half_s = task.budget_steps / split.num_sites / 2
+        sites[-1] = replace(sites[-1], failures=[atoll.Failure("killed", half_s)])
+    run = atoll.simulate(config, sites, settings={"run": run_file}, seed=seed, num_scores=1)
     features, labels = task.held_out
-    is_right = (sites.model()(features).argmax(1) == labels).float()
+    is_right = (run.model(features).argmax(1) == labels).float()
     owners = torch.bucketize(labels, torch.tensor(row.num_classes).cumsum(0), right=True)
     worst = min(float(is_right[owners == site].mean()) for site in range(split.num_sites))
-    is_warned = bool(sites.world.syncer.core.status()["bad_fit"])
-    return {"all": round(score, 1), "worst": round(100 * worst, 1), "warned": is_warned}
+    is_warned = bool(run.status["bad_fit"])
+    return {"all": round(run.curve.score, 1), "worst": round(100 * worst, 1), "warned": is_warned}
 
 
 def results_of(row: Row) -> dict[str, list[Result]]:
@@ -112,8 +108,8 @@ def results_of(row: Row) -> dict[str, list[Result]]:
     split = Split(task.name, len(row.num_classes), False, "equal", row.num_classes)
     if row.special == WRONG_LABELS:
         with_wrong_labels(task, split.rows(task, split.num_sites - 1))
-    everything, seeds = torch.arange(len(task.parts)), range(NUM_SEEDS)
-    scores = [alone(task, everything, task.budget_steps, seed) for seed in seeds]
+    seeds = range(NUM_SEEDS)
+    scores = [task.task().alone(seed, 1).score for seed in seeds]
     with patch.object(shares, "MOST_BOOST", 1.0):
         by_size = [together(task, row, split, seed) for seed in seeds]
     return {

@@ -20,9 +20,9 @@ from atoll.core.syncer import shares
 from atoll.core.syncer.roster import BUSY, LIVE
 from atoll.core.syncer.state import SyncerState, TrustedSite
 from common import parser_of, write_results
+from own_data.cases import Case
 from own_data.classes import DIES, NUM_SEEDS, Row, Split, together
 from own_data.tasks import Classifier, Mlp
-from sites import Case, Sites
 
 ROWS: tuple[tuple[str, type[Classifier], tuple[int, ...], Case, int], ...] = (
     ("extra", Classifier, (4, 4), "late", 400),
@@ -56,9 +56,9 @@ def main() -> None:
     for function, kind, num_classes, case, num_steps in ROWS:
         task, split = kind(), Split(kind.name, len(num_classes), False, case, num_classes)
         task.budget_steps = num_steps
-        usual = [round(Sites(task, split, seed).run()) for seed in range(NUM_SEEDS)]
+        usual = [round(split.run(task, seed).curve.score) for seed in range(NUM_SEEDS)]
         with patch.object(shares, function, return_value=0):
-            without = [round(Sites(task, split, seed).run()) for seed in range(NUM_SEEDS)]
+            without = [round(split.run(task, seed).curve.score) for seed in range(NUM_SEEDS)]
         name = f"{function}: {task.name}, {case}, {num_steps} steps"
         results[name] = {"with": usual, "without": without}
         print(f"{name}: {results[name]}", flush=True)

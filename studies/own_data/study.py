@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
-from own_data.tasks import TASKS, Task
-from sites import Case, Cell, Sites, alone
+from own_data.cases import Case, Cell
+from own_data.tasks import TASKS, Problem
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "own_data.jsonl"
 CASES: tuple[Case, ...] = ("equal", "slow", "batch", "late", "away")
@@ -46,7 +46,7 @@ Key = tuple[str, str, str, int]
 
 
 @cache
-def task_named(name: str) -> Task:
+def task_named(name: str) -> Problem:
     return TASKS[name]()
 
 
@@ -65,20 +65,17 @@ def result_of(cell: Cell, method: str, seed: int) -> dict[str, Any]:
     """Do one run. "before" counts work by tokens."""
     task = task_named(cell.task)
     if method == "references":
-        everything, steps = torch.arange(len(task.parts)), task.budget_steps
+
+        def alone(**changes: Any) -> float:
+            return task.task(**changes).alone(seed, 1).score
+
+        steps = task.budget_steps // cell.num_sites
         sites = range(1 if cell.is_alike else cell.num_sites)
-        return {
-            "untrained": alone(task, everything, 0, seed),
-            "one machine": alone(task, everything, steps, seed),
-            "alone": [
-                alone(task, cell.rows(task, e), steps // cell.num_sites, seed) for e in sites
-            ],
-        }
-    tables: dict[str, Any] = {"run": {"data": "alike"}} if method == "before" else {}
-    run = Sites(task, cell, seed, **tables)
-    score, state = run.run(), run.world.syncer.core.state
-    found = {"score": score, "rule": run.merging.settings.rule, "unlike": state.unlike_why}
-    return found | {"steps": run.steps, "seconds": round(run.world.clock.now_s)}
+        each = [alone(data=cell.rows(task, site), steps=steps) for site in sites]
+        return {"untrained": alone(steps=0), "one machine": alone(), "alone": each}
+    run = cell.run(task, seed, run={"data": "alike" if method == "before" else "auto"})
+    seconds = round(run.curve.seconds[-1])
+    return {"score": run.curve.score, "unlike": run.status["by_shares"], "seconds": seconds}
 
 
 def stored() -> dict[Key, dict[str, Any]]:

@@ -3,21 +3,52 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 from typing import Any
 
-from atoll.simulator.network import Link
-from atoll.tensors.sizes import encoded_bytes
-from own_data.classes import PlannedSites, Split
-from own_data.tasks import DecayingGan, Gan, Mlp, Task
+import atoll
+from common import thin_link
+from own_data.tasks import DecayingGan, Gan, Problem
 from recipe.tasks import Cnn, Decoder
-from same_config.sites import Trainers
-from sites import LINK, Cell, Sites
 
-Tables = dict[str, Any]
-"""The tables of a run file."""
+Sites = Callable[[atoll.Task], list[atoll.SimulatedSite]]
+SITE = atoll.SimulatedSite()
+
+
+def equal(M: int, _task: atoll.Task) -> list[atoll.SimulatedSite]:
+    return [SITE] * M
+
+
+EIGHT = partial(equal, 8)
+
+
+def with_thin_links(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """A round in 2 bits takes about 100 of a site's steps."""
+    return [thin_link(SITE, task, round_s=160)] * 8
+
+
+def with_late_site(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    return [SITE] * 3 + [replace(SITE, joins_at_s=task.steps * SITE.step_s / 2 / 3)]
+
+
+def with_kills(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """Each site is killed twice, and is then away for a twentieth of the run."""
+    run_s = task.steps * SITE.step_s / 8
+    kills = [atoll.Failure("killed", run_s * number / 17, run_s / 20) for number in range(1, 17)]
+    return [replace(SITE, failures=kills[m::8]) for m in range(8)]
+
+
+def with_survivor(task: atoll.Task) -> list[atoll.SimulatedSite]:
+    kill = atoll.Failure("killed", task.steps * SITE.step_s / 8 / 2)
+    return [SITE] + [replace(SITE, failures=[kill])] * 7
+
+
+def whole_batches(M: int, round_s: int, task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """A step takes a second."""
+    site = atoll.SimulatedSite(1.0)
+    return [thin_link(replace(site, overhead_s=0.1), task, round_s) if round_s else site] * M
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,114 +56,84 @@ class Case:
     """A row of the study's tables."""
 
     name: str
-    task: Callable[[], Task]
-    sites: Callable[[Any, int, Tables], Sites]
-    """Makes the run from the task, a seed and the tables."""
-    num_seeds: int = 1
+    problem: Callable[[], Problem]
+    sites: Sites = EIGHT
+    changes: dict[str, Any] = field(default_factory=dict)
+    """To the task."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    methods: tuple[str, ...] = ("default",)
 
 
-def trainers(task: Task, seed: int, tables: Tables, M: int = 8, accumulation: int = 8) -> Sites:
-    """Sites with the same config, on fast links."""
-    return Trainers(task, M, accumulation, seed, **tables)
-
-
-def with_rounds_of(H: int, task: Task, seed: int, tables: Tables) -> Sites:
-    """Eight sites whose rounds are never shorter than H steps."""
-    return trainers(task, seed, tables | {"protocol": {"H": H, "first_H": H}})
-
-
-def with_late_site(task: Task, seed: int, tables: Tables) -> Sites:
-    """Four sites, one of which joins half-way."""
-    return Trainers(task, 4, 8, seed, case="late", **tables)
-
-
-def with_kills(task: Task, seed: int, tables: Tables) -> Sites:
-    """Eight sites. Each is killed twice, and is then away for a twentieth of the run."""
-    sites = trainers(task, seed, tables)
-    clock, planned_s = sites.world.clock, sites.planned_s
-    for number, name in enumerate(2 * sites.names, 1):
-        clock.at(planned_s * number / 17, sites.world.learners[name].kill)
-        clock.at(planned_s * (number / 17 + 0.05), sites.world.learners[name].revive)
-    return sites
-
-
-def with_survivor(task: Task, seed: int, tables: Tables) -> Sites:
-    """Eight sites, of which seven die half-way for good."""
-    sites = trainers(task, seed, tables)
-    for name in sites.names[1:]:
-        sites.world.clock.at(sites.planned_s / 2, sites.world.learners[name].kill)
-    return sites
-
-
-def whole_batches(task: Task, seed: int, tables: Tables, M: int, link_steps: int = 0) -> Sites:
-    """Sites that divide the steps. Their links need `link_steps` steps for a round in int4."""
-    link = LINK
-    if link_steps:
-        numel = sum(parameter.numel() for parameter in task.model().parameters())
-        bytes_s = encoded_bytes("int4", numel) / link_steps
-        link = Link(bulk_s=0.1, up_bytes_s=bytes_s, down_bytes_s=bytes_s)
-    return Sites(task, Cell(task.name, M, True, "equal"), seed, link, **tables)
-
-
-def own_classes(task: Task, seed: int, tables: Tables, num_classes: tuple[int, ...]) -> Sites:
-    """Each site has so many classes of its own."""
-    split = Split(task.name, len(num_classes), False, "equal", num_classes)
-    return PlannedSites(task, split, seed, **tables)
-
-
-def decoder(task: Decoder, special: str = "", sites: Any = trainers, num_seeds: int = 1) -> Case:
+def decoder(model: Decoder, special: str = "", sites: Sites = EIGHT, **others: Any) -> Case:
     """A case with a decoder. Its rate is still to be tuned."""
-    name = f"{task.name}, {special}" if special else task.name
-    return Case(name, partial(replace, task), sites, num_seeds)
+    name = f"{model.name}, {special}" if special else model.name
+    return Case(name, partial(replace, model), sites, **others)
 
 
-def main_cases() -> list[Case]:
-    """Eight sites with a divided batch. These choose the recipe."""
-    cases = []
-    for width in (64, 128):
-        cases.append(decoder(Decoder("adamw", "wsd", width), num_seeds=2))
-        cases.append(decoder(Decoder("muon", "wsd", width), num_seeds=2))
-        cases.append(decoder(Decoder("adamw", "cosine", width), num_seeds=2))
-    return [*cases, decoder(Decoder("adamw", "wsd", 256))]
+def with_rounds_of(H: int, model: Decoder) -> Case:
+    protocol = {"H": H, "first_H": H, "P": min(H, 8)}
+    return decoder(model, f"rounds of {H}", settings={"protocol": protocol})
 
 
-def slow_syncer_cases() -> list[Case]:
-    """Rounds of 40 steps instead of 12, as if a 12B model had 8 cores where it needs 26."""
-    tasks = Decoder("adamw", "wsd"), Decoder("muon", "wsd"), Decoder("adamw", "cosine")
-    return [decoder(task, "rounds of 40", partial(with_rounds_of, 40)) for task in tasks]
+def choice_cases() -> list[Case]:
+    tables = ("tables get the mean", "tables are lifted")
+    return [
+        decoder(Decoder(), methods=tables),
+        decoder(Decoder(is_tied=False), methods=tables),
+        decoder(Decoder(width=256), methods=("tables are lifted", "in ten blocks")),
+    ]
 
 
-def other_cases() -> list[Case]:
-    """What the choice has to survive."""
-    cases = [
-        decoder(Decoder(), "two sites", partial(trainers, M=2)),
-        decoder(Decoder("muon"), "two sites", partial(trainers, M=2)),
-        decoder(Decoder(), "rounds of 100", partial(with_rounds_of, 100)),
+def typical_cases() -> list[Case]:
+    """Eight sites with a divided batch, unless the name says otherwise."""
+    return [
+        decoder(Decoder(), methods=("default", "paper")),
+        decoder(Decoder(), "two sites", partial(equal, 2)),
+        decoder(Decoder(), "four sites", partial(equal, 4)),
+        decoder(Decoder(), "thin links", with_thin_links),
+        decoder(Decoder(), "no accumulation", changes={"accumulation": 1}),
+        decoder(Decoder(has_experts=True), methods=("default", "paper")),
+        decoder(Decoder(optimizer="muon")),
+        decoder(Decoder(is_tied=False)),
         decoder(Decoder(), "a late site of four", with_late_site),
         decoder(Decoder(), "kills", with_kills),
         decoder(Decoder(), "a lone survivor", with_survivor),
-        decoder(Decoder(), "accumulation 1", partial(trainers, accumulation=1)),
-        decoder(Decoder(budget_steps=300), num_seeds=2),
-        decoder(Decoder(schedule="constant")),
-        decoder(Decoder(betas=(0.9, 0.95))),
-        decoder(Decoder("sgd", "cosine")),
-        decoder(Decoder("sgd", "cosine"), "two sites", partial(trainers, M=2)),
+        decoder(Decoder(width=256)),
     ]
+
+
+def round_cases() -> list[Case]:
+    """A run with four times the steps and four times the round has as many rounds."""
+    short, long = Decoder(budget_steps=500), Decoder(budget_steps=8000)
+    return [
+        decoder(short),
+        *(with_rounds_of(H, short) for H in (4, 48)),
+        *(with_rounds_of(H, Decoder()) for H in (4, 48)),
+        with_rounds_of(48, long),
+        decoder(long),
+    ]
+
+
+def other_cases() -> list[Case]:
+    """Models that aren't decoders, at sites that divide the steps."""
+    cases, endless = [], {"loop": "endless"}
     cnns = {
         "CNN at 1e-3": partial(Cnn, 1e-3),
         "CNN at 1e-2": partial(Cnn, 1e-2),
         "CNN with SGD": partial(Cnn, 0.03, is_sgd=True),
     }
     for name, cnn in cnns.items():
-        for M, link_steps in ((2, 0), (2, 100), (3, 0), (4, 25), (4, 50), (8, 25)):
-            sites = partial(whole_batches, M=M, link_steps=link_steps)
-            cases.append(Case(f"{name}, {M} sites, link {link_steps or 'fast'}", cnn, sites, 2))
+        for M, round_s in ((2, 0), (2, 100), (3, 0), (4, 25), (4, 50), (8, 25)):
+            sites = partial(whole_batches, M, round_s)
+            cases.append(Case(f"{name}, {M} sites, link {round_s or 'fast'}", cnn, sites, endless))
     for gan, M in product((Gan, DecayingGan), (2, 4)):
-        cases.append(Case(f"{gan.name}, {M} sites", gan, partial(whole_batches, M=M), 2))
-    for num_classes in ((5, 5), (7, 2, 1), (3, 3, 2, 2)):
-        name = f"MLP, {' + '.join(map(str, num_classes))} classes"
-        cases.append(Case(name, Mlp, partial(own_classes, num_classes=num_classes), 2))
+        cases.append(Case(f"{gan.name}, {M} sites", gan, partial(whole_batches, M, 0), endless))
     return cases
 
 
-GROUPS = {"main": main_cases, "slow": slow_syncer_cases, "other": other_cases}
+GROUPS = {
+    "choices": choice_cases,
+    "typical": typical_cases,
+    "rounds": round_cases,
+    "other": other_cases,
+}

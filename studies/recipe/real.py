@@ -2,9 +2,9 @@
 
     python studies/recipe/real.py [--write]
 
-This is the first case of `study.py` with real processes, an unedited trainer and default settings.
-The sites sleep in each step. Otherwise they would leave the syncer no processor time, and it would
-lengthen the rounds. It takes ten minutes on two idle cores, and needs the extra `hf`.
+This is the first typical case of `study.py` with real processes, an unedited trainer and default
+settings. The sites sleep in each step. Otherwise they would leave the syncer no processor time, and
+it would lengthen the rounds. It takes ten minutes on two idle cores, and needs the extra `hf`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import trl
 from atoll.demo.trainer.model import to_hf_config
 from common import call, parser_of, write_results
 from recipe.study import tuned
-from recipe.tasks import COOLDOWN, WARMUP, Decoder
+from recipe.tasks import COOLDOWN, VOCABULARY, WARMUP, Decoder
 
 NUM_SITES, ROW_S = 8, 0.15
 COUNTED = Path(__file__).resolve().parents[1] / "same_config" / "counted.py"
@@ -40,7 +40,7 @@ def write_inputs(task: Decoder, folder: Path) -> None:
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**to_hf_config(ours.settings)))
     model.load_state_dict(ours.state_dict())
     model.save_pretrained(folder / "new")
-    vocabulary = tokenizers.models.WordLevel({str(byte): byte for byte in range(256)}, "0")
+    vocabulary = tokenizers.models.WordLevel({str(id): id for id in range(VOCABULARY)}, "0")
     tokenizer = tokenizers.Tokenizer(vocabulary)
     wrapped = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="0")
     wrapped.save_pretrained(folder / "new")

@@ -3,42 +3,83 @@
 from __future__ import annotations
 
 import functools
-import math
 import random
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, silu
 from torch.optim import SGD, AdamW, Optimizer
 
-from atoll.demo.trainer.model import build_model
+from atoll.demo.trainer.model import build_model, rotary_tables
 from atoll.demo.trainer.settings import ModelSettings, OptimizerSettings
 from atoll.demo.trainer.step import build_optimizer
-from own_data.tasks import Mlp, Task
+from own_data.tasks import Mlp, Problem, cached
 
-CONTEXT, NUM_HELD = 64, 1000
+CONTEXT, NUM_HELD, VOCABULARY, NUM_EXPERTS = 64, 1000, 2048, 8
 WARMUP, COOLDOWN = 0.05, 0.2
 
 
 @functools.cache
 def english() -> tuple[Tensor, Tensor]:
-    """WordNet's definitions (Debian: wordnet-base) as rows of bytes: for training, and held out."""
-    files = sorted(Path("/usr/share/wordnet").glob("data.*"))
-    assert files, "the text needs `apt install wordnet-base`"
-    lines = [line for file in files for line in file.read_bytes().splitlines()]
-    texts = [line.partition(b"| ")[2].strip() for line in lines if b"| " in line]
-    random.Random(0).shuffle(texts)
-    text = torch.frombuffer(bytearray(b"\n".join(texts)), dtype=torch.uint8).long()
-    rows = text.unfold(0, CONTEXT + 1, CONTEXT)
+    """WordNet's definitions as rows of tokens: for training, and held out."""
+    rows = cached("English", _encode_english).long().unfold(0, CONTEXT + 1, CONTEXT)
     return rows[NUM_HELD:], rows[:NUM_HELD]
 
 
-def _loss(model: nn.Module, rows: Tensor) -> Tensor:
-    loss: Tensor = model(rows[:, :-1], rows[:, 1:])[1]
-    return loss
+def _encode_english() -> Tensor:
+    from tokenizers import ByteLevelBPETokenizer
+
+    files = sorted(Path("/usr/share/wordnet").glob("data.*"))
+    assert files, "the text needs `apt install wordnet-base`"
+    lines = [line for file in files for line in file.read_text().splitlines()]
+    texts = [line.partition("| ")[2].strip() + "\n" for line in lines if "| " in line]
+    random.Random(0).shuffle(texts)
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(texts, VOCABULARY, show_progress=False)
+    ids = [token for text in tokenizer.encode_batch(texts) for token in text.ids]
+    return torch.tensor(ids, dtype=torch.int16)
+
+
+class Experts(nn.Module):
+    """Each token goes to two of eight experts, whose matrices are stacked as in transformers. At
+    this size, it is faster to compute all of them.
+    """
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.router = nn.Linear(width, NUM_EXPERTS, bias=False)
+        self.gate_up = nn.Parameter(torch.randn(NUM_EXPERTS, 2 * width, width) / width**0.5)
+        self.down = nn.Parameter(torch.randn(NUM_EXPERTS, width, width) / width**0.5 / 2)
+
+    def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        """The output, and Switch Transformer's loss for balancing the experts."""
+        chances = self.router(x).softmax(-1)
+        is_chosen = chances >= chances.topk(2).values[..., 1:]
+        gates = chances * is_chosen / (chances * is_chosen).sum(-1, keepdim=True)
+        gate, up = torch.einsum("btw,ehw->bteh", x, self.gate_up).chunk(2, -1)
+        output = torch.einsum("bteh,ewh->btw", silu(gate) * up * gates[..., None], self.down)
+        return output, NUM_EXPERTS * is_chosen.float().mean((0, 1)) @ chances.mean((0, 1))
+
+
+def _loss(model: Any, rows: Tensor, balance: float = 0.01) -> Tensor:
+    """`balance` is the factor for the experts' loss."""
+    trunk, loss = model.model, torch.zeros(())
+    x, tables = (
+        trunk.embed_tokens(rows[:, :-1]),
+        rotary_tables(CONTEXT, model.settings, rows.device),
+    )
+    for layer in trunk.layers:
+        x = x + layer.self_attn(layer.input_layernorm(x), tables)
+        output = layer.mlp(layer.post_attention_layernorm(x))
+        if isinstance(layer.mlp, Experts):
+            output, imbalance = output
+            loss = loss + balance * imbalance
+        x = x + output
+    return loss + cross_entropy(model.lm_head(trunk.norm(x)).flatten(0, 1), rows[:, 1:].flatten())
 
 
 def _orthogonalized(update: Tensor, abc: tuple[float, ...], num_steps: int, eps: float) -> Tensor:
@@ -58,33 +99,43 @@ compiled_loss = torch.compile(_loss, dynamic=False)
 
 
 @dataclass
-class Decoder(Task):
-    """Atoll's Llama-style decoder with two layers. It reads no row twice."""
+class Decoder(Problem):
+    """Atoll's Llama-style decoder with two layers, a BPE vocabulary, the customary betas, and a
+    warmup-stable-decay schedule. In 2,000 steps it reads no row twice.
+    """
 
-    optimizer: Literal["adamw", "muon", "sgd"] = "adamw"
-    schedule: Literal["cosine", "wsd", "constant"] = "wsd"
+    optimizer: Literal["adamw", "muon"] = "adamw"
     width: int = 64
     budget_steps: int = 2000
-    betas: tuple[float, float] = (0.8, 0.99)
+    is_tied: bool = True
+    has_experts: bool = False
     peak_rate: float = 0.0
-    batch_size, is_new = 8, True
+    batch_size, betas = 8, (0.9, 0.95)
 
     def __post_init__(self) -> None:
-        self.name = f"{self.optimizer}, {self.schedule}, width {self.width}"
-        if self.budget_steps != Decoder.budget_steps:
-            self.name += f", {self.budget_steps} steps"
-        if self.betas != Decoder.betas:
-            self.name += f", betas {self.betas}"
+        specials = {
+            "Muon": self.optimizer == "muon",
+            f"{self.budget_steps} steps": self.budget_steps != Decoder.budget_steps,
+            "untied": not self.is_tied,
+            "experts": self.has_experts,
+        }
+        self.name = ", ".join([f"width {self.width}", *filter(specials.get, specials)])
         self.rows, self.held_out = english()
         self.parts = torch.zeros(len(self.rows))
 
     def model(self) -> nn.Module:
-        shape = ModelSettings(dim=self.width, num_heads=self.width // 32, context=CONTEXT)
-        return build_model(shape, torch.initial_seed())
+        heads = self.width // 32
+        shape = ModelSettings(
+            vocab_size=VOCABULARY, dim=self.width, num_heads=heads, context=CONTEXT
+        )
+        model = build_model(shape, torch.initial_seed())
+        if not self.is_tied:
+            model.lm_head.weight = nn.Parameter(0.02 * torch.randn_like(model.lm_head.weight))
+        for layer in model.model.layers if self.has_experts else ():
+            layer.mlp = Experts(self.width)
+        return model
 
     def optimizers(self, model: Any) -> list[Optimizer]:
-        if self.optimizer == "sgd":
-            return [SGD(model.parameters(), self.peak_rate, momentum=0.9, fused=True)]
         beta1, beta2 = self.betas
         settings = OptimizerSettings(self.peak_rate, beta1=beta1, beta2=beta2)
         if self.optimizer == "adamw":
@@ -99,25 +150,13 @@ class Decoder(Task):
         return [muon, build_optimizer(others, settings)]
 
     def rate(self, progress: float) -> float:
-        if progress < WARMUP:
-            return progress / WARMUP
-        if self.schedule == "cosine":
-            return 0.1 + 0.45 * (1 + math.cos(math.pi * (progress - WARMUP) / (1 - WARMUP)))
-        return 1.0 if self.schedule == "constant" else min(1.0, (1 - progress) / COOLDOWN)
+        return min(progress / WARMUP, 1.0, (1 - progress) / COOLDOWN)
 
-    def step(self, model: Any, optimizers: list[Optimizer], rows: Tensor) -> dict[str, float]:
-        parameters = list(model.parameters())
-        for parameter in parameters:
-            parameter.grad = None
-        loss = compiled_loss(model, self.rows[rows])
-        torch.autograd.backward(loss)
-        nn.utils.clip_grad_norm_(parameters, 1.0, foreach=True)
-        for optimizer in optimizers:
-            optimizer.step()
-        return {"loss": loss.item()}
+    def loss(self, model: Any, rows: Tensor) -> Tensor:
+        return compiled_loss(model, self.rows[rows])
 
     def score(self, model: Any) -> float:
-        return float(_loss(model, self.held_out))
+        return fmean(float(_loss(model, rows, 0.0)) for rows in torch.split(self.held_out, 100))
 
 
 class Cnn(Mlp):

@@ -10,26 +10,13 @@ from __future__ import annotations
 import sys
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
 from common import parser_of, write_results
-from same_config.sites import MarkedLoops, SameData
-from same_config.slices import BatchNorm, Head, Maker, measured
-
-
-def marked(num_sites: int, mark: str, slowness: float) -> Maker:
-    """The last site is `slowness` times slower."""
-
-    def make(task: Any, seed: int) -> SameData:
-        sites = MarkedLoops(task, num_sites, seed, mark)
-        sites.slowness[sites.names[-1]] = slowness
-        return sites
-
-    return make
+from same_config.slices import BatchNorm, Head, loops, measured
 
 
 def main() -> None:
@@ -39,7 +26,7 @@ def main() -> None:
     for name, task in {"head": Head(), "BatchNorm": BatchNorm()}.items():
         for mark, num_sites, slowness in product(("batch", "length"), (2, 4), (1, 2)):
             label = f"{name}, {mark}, {num_sites} sites, speeds of {slowness}:1"
-            results[label] = measured(task, marked(num_sites, mark, slowness))
+            results[label] = measured(task, loops(num_sites, slowness, loop=f"marked {mark}"))
             print(label, results[label], flush=True)
     if arguments.write:
         write_results("same_config_marks", results)

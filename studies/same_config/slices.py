@@ -12,6 +12,7 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -24,11 +25,11 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, normalize
 from torch.optim import AdamW, Optimizer
 
+import atoll
 from atoll.core.scaling import NO_LIMIT
+from atoll.simulator.training.run import Simulation
 from common import parser_of, write_results
-from own_data.tasks import Classifier, Mlp, NewModel
-from same_config.sites import Loops, SameData, Trainers
-from sites import alone
+from own_data.tasks import Classifier, Mlp, NewModel, Problem
 
 SEEDS = (0, 1, 2)
 BATCH_ROWS, NUM_STEPS = 32, 200
@@ -83,53 +84,45 @@ class Contrastive(Mlp):
         return float(self._matching(model, self.held_out[0]))
 
 
-Maker = Callable[[Any, int], SameData]
+Maker = Callable[[atoll.Task, int], Simulation]
+SITE = atoll.SimulatedSite()
 
 
-def measured(task: Any, make: Maker, batch_rows: int = BATCH_ROWS) -> dict[str, float]:
-    task.batch_size, task.budget_steps = batch_rows, NUM_STEPS
-    rows, shares, speeds, trained = torch.arange(len(task.parts)), [], [], []
+def measured(problem: Problem, make: Maker, batch_rows: int = BATCH_ROWS) -> dict[str, float]:
+    task = problem.task(batch_size=batch_rows, steps=NUM_STEPS, loop="sliced")
+    shares, speeds, trained = [], [], []
     for seed in SEEDS:
-        vars(task).pop("rate", None)  # see `survivor`
-        before, goal = alone(task, rows, 0, seed), alone(task, rows, NUM_STEPS, seed)
-        sites = make(task, seed)
-        shares.append((before - sites.run()) / (before - goal))
-        speeds.append(NUM_STEPS * sites.whole_step_s / sites.world.clock.now_s)
-        trained.append(sites.num_rows / (NUM_STEPS * batch_rows))
+        curve, (before, goal) = make(task, seed).curve, task.alone(seed, 1).scores
+        shares.append((before - curve.score) / (before - goal))
+        speeds.append(NUM_STEPS * SITE.step_s / curve.seconds[-1])
+        trained.append(curve.steps[-1] / NUM_STEPS)
     figures = {"gain": shares, "speed": speeds, "rows": trained}
     return {name: round(fmean(values), 3) for name, values in figures.items()}
 
 
-def loops(num_sites: int, slowness: float = 1.0, least_rows: int = 2) -> Maker:
-    """The last site is `slowness` times slower."""
-
-    def make(task: Any, seed: int) -> SameData:
-        sites = Loops(task, num_sites, seed, least_rows)
-        sites.slowness[sites.names[-1]] = slowness
-        return sites
-
-    return make
+def loops(num_sites: int, slowness: float = 1.0, least_rows: int = 2, **changes: Any) -> Maker:
+    """The last site is `slowness` times slower. The `changes` are to the task."""
+    sites = [SITE] * (num_sites - 1) + [replace(SITE, step_s=slowness * SITE.step_s)]
+    settings = {"job": {"least_rows": least_rows}}
+    return lambda task, seed: atoll.simulate(
+        replace(task, **changes), sites, settings=settings, seed=seed, num_scores=1
+    )
 
 
-def restarted(task: Any, seed: int) -> SameData:
+def restarted(task: atoll.Task, seed: int) -> Simulation:
     """Two sites, of which one is killed at 60% of the run, and starts its loop again."""
-    sites = Loops(task, 2, seed)
-    world, at_s = sites.world, 0.6 * NUM_STEPS * sites.whole_step_s / 2
-    world.clock.at(at_s, world.learners["b"].kill)
-    world.clock.at(at_s + 30, world.learners["b"].revive)
-    return sites
+    kill = atoll.Failure("killed", 0.6 * NUM_STEPS * SITE.step_s / 2, 30)
+    return atoll.simulate(task, [SITE, replace(SITE, failures=[kill])], seed=seed, num_scores=1)
 
 
 def survivor(factor: float) -> Maker:
     """A trainer that is left alone with a quarter of the batch, at this times the config's rate."""
 
-    def make(task: Any, seed: int) -> SameData:
-        sites = Trainers(task, 4, 4, seed, run={"data": "alike"})
-        for name in sites.names[1:]:
-            sites.world.clock.at(10, sites.world.learners[name].kill)
-        schedule = type(task).rate
-        task.rate = lambda progress: factor * schedule(task, progress)
-        return sites
+    def make(task: Any, seed: int) -> Simulation:
+        scaled = replace(task, loop="trainer", schedule=lambda at: factor * task.schedule(at))
+        sites = [SITE] + [replace(SITE, failures=[atoll.Failure("killed", 10)])] * 3
+        settings = {"run": {"data": "alike"}}
+        return atoll.simulate(scaled, sites, settings=settings, seed=seed, num_scores=1)
 
     return make
 

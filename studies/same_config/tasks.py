@@ -4,87 +4,40 @@ weight decay, clipping at 1, and a rate that falls linearly. A tenth of the step
 
 from __future__ import annotations
 
-import copy
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from own_data.tasks import PER_KIND, Task, definitions
-from texts import Texts, load_texts
-
-CONTEXT = 32
-HELD_OUT_WINDOWS = 64
-"""For each of the four kinds of text."""
+import atoll
+from own_data import tasks
+from own_data.tasks import PER_KIND, Problem, definitions
 
 
-class FineTune(Task):
-    """`rate_peak` and `budget_steps` are the config's. The study sets them for each run."""
+class FineTune(Problem):
+    """Its rate and its length are the config's."""
 
-    rate_peak: float
-    base: nn.Module
+    budget_steps = 0
 
-    def model(self) -> nn.Module:
-        return copy.deepcopy(self.base)
+    def at(self, rate: float, steps: int, **changes: Any) -> atoll.Task:
+        def optimizer(model: nn.Module) -> Optimizer:
+            return self.optimizer([each for each in model.parameters() if each.requires_grad], rate)
 
-    def optimizers(self, model: Any) -> list[Optimizer]:
-        trained = [each for each in model.parameters() if each.requires_grad]
-        return [AdamW(trained, self.rate_peak, weight_decay=0, fused=True)]
+        return self.task(optimizer=optimizer, steps=steps, **changes)
+
+    def optimizer(self, trained: list[nn.Parameter], rate: float) -> Optimizer:
+        return AdamW(trained, rate, weight_decay=0, fused=True)
 
     def rate(self, progress: float) -> float:
         return min(10 * progress, (1 - progress) / 0.9)
 
 
-class LanguageModel(FineTune):
-    """Learns Python's manual and library. The score is the held-out loss."""
+class Lora(FineTune, tasks.Lora):
+    """LoRA of rank 8 in the last two blocks of distilgpt2 learns Python's manual and library."""
 
-    batch_size, digits = 8, 3
-
-    def __init__(self, base: nn.Module, texts: Texts):
-        self.base, self.windows = base, torch.cat(list(texts.train.values()))
-        self.parts = torch.zeros(len(self.windows))
-        self.held_out = [
-            windows[:: len(windows) // HELD_OUT_WINDOWS][:HELD_OUT_WINDOWS]
-            for windows in texts.held_out.values()
-        ]
-
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        loss: Tensor = model(input_ids=self.windows[rows], labels=self.windows[rows]).loss
-        return loss
-
-    def score(self, model: Any) -> float:
-        losses = [float(model(input_ids=ids, labels=ids).loss) for ids in self.held_out]
-        return sum(losses) / len(losses)
-
-
-class Lora(LanguageModel):
-    """LoRA of rank 8 in all blocks of distilgpt2. The adapters start the same with every seed."""
-
-    name = "distilgpt2, LoRA"
-    SOURCE = "distilbert/distilgpt2"
-
-    @torch.no_grad()
-    def __init__(self) -> None:
-        """Tokens that the texts never use are removed, which halves the time. Dropout is off."""
-        from peft import LoraConfig, get_peft_model
-        from transformers import AutoModelForCausalLM, AutoTokenizer
-
-        torch.manual_seed(0)
-        model: Any = AutoModelForCausalLM.from_pretrained(self.SOURCE, dtype=torch.float32)
-        tokenizer = AutoTokenizer.from_pretrained(self.SOURCE, model_max_length=1 << 40)
-        texts, used = load_texts(tokenizer.encode, CONTEXT).renumbered()
-        table = model.get_input_embeddings().weight[used].clone()
-        model.resize_token_embeddings(len(used), mean_resizing=False)
-        model.get_input_embeddings().weight.copy_(table)
-        adapters = LoraConfig(
-            r=8,
-            lora_alpha=16,
-            target_modules=["c_attn", "c_proj", "c_fc"],
-            fan_in_fan_out=True,  # GPT-2's matrices are transposed
-            task_type="CAUSAL_LM",
-        )
-        super().__init__(get_peft_model(model, adapters).eval(), texts)
+    name, batch_size = "LoRA, two blocks", 8
+    NUM_BLOCKS, NUM_TRAINED, NUM_HELD = 2, 1000, 64
 
 
 class Encoder(FineTune):
@@ -92,8 +45,8 @@ class Encoder(FineTune):
     the held-out loss. Tokens that never occur are removed from the embedding, to save time.
     """
 
-    name, batch_size, digits = "MiniLM classifier", 32, 3
-    SOURCE = "sentence-transformers/all-MiniLM-L6-v2"
+    name, batch_size = "MiniLM", 32
+    SOURCE, NUM_LAYERS = "sentence-transformers/all-MiniLM-L6-v2", 6
 
     def __init__(self) -> None:
         from transformers import AutoTokenizer
@@ -112,6 +65,7 @@ class Encoder(FineTune):
         from transformers import AutoModelForSequenceClassification
 
         model = AutoModelForSequenceClassification.from_pretrained(self.SOURCE, num_labels=8)
+        del model.bert.encoder.layer[self.NUM_LAYERS :]
         table = model.get_input_embeddings()
         table.weight = nn.Parameter(table.weight.detach()[self.used])
         trained: nn.Module = model.train()
@@ -125,14 +79,16 @@ class Encoder(FineTune):
         return float(self.loss(model, self.held_out))
 
 
-class EncoderWithSgd(Encoder):
-    """MiniLM with SGD and a momentum of 0.9."""
+class Head(Encoder):
+    """Only MiniLM's first two layers, which have more to learn. This is our weakest case."""
 
-    name = "MiniLM classifier, SGD"
-
-    def optimizers(self, model: Any) -> list[Optimizer]:
-        return [SGD(model.parameters(), self.rate_peak, momentum=0.9, fused=True)]
+    name, NUM_LAYERS = "a new head on two layers", 2
 
 
-KINDS = (Lora, Encoder, EncoderWithSgd)
-TASKS = {kind.name: kind for kind in KINDS}
+class EncoderWithSgd(Head):
+    """The same with SGD and a momentum of 0.9."""
+
+    name = "a new head, SGD"
+
+    def optimizer(self, trained: list[nn.Parameter], rate: float) -> Optimizer:
+        return SGD(trained, rate, momentum=0.9, fused=True)

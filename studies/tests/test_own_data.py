@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from own_data import study, tasks
+from own_data.cases import Cell
 from own_data.tasks import Classifier
-from sites import Cell, Sites
 
 
 @pytest.fixture
@@ -27,16 +27,16 @@ def task(monkeypatch: pytest.MonkeyPatch) -> Classifier:
 @pytest.mark.slow
 def test_labels_of_a_slow_site_are_learned(task: Classifier) -> None:
     cell = Cell(task.name, 2, False, "slow")
-    before, now = Sites(task, cell, 0, run={"data": "alike"}).run(), Sites(task, cell, 0).run()
-    assert before < 70 < 80 < now
+    before, now = cell.run(task, 0, run={"data": "alike"}), cell.run(task, 0)
+    assert before.curve.score < 70 < 80 < now.curve.score
 
 
 @pytest.mark.slow
 def test_alike_data_is_learned_as_well_as_before(task: Classifier) -> None:
     cell = Cell(task.name, 2, True, "slow")
-    run = Sites(task, cell, 0)
-    assert run.run() > Sites(task, cell, 0, run={"data": "alike"}).run() - 1.5
-    assert not run.world.syncer.core.state.unlike_why
+    run = cell.run(task, 0)
+    assert run.curve.score > cell.run(task, 0, run={"data": "alike"}).curve.score - 1.5
+    assert not run.status["by_shares"]
 
 
 def test_docs_have_the_table_of_the_stored_results() -> None:

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from atoll.core.settings import SettingsError
+from atoll.simulator.training.merger import Displacement, FragmentMerger, FragmentState
 from atoll.syncer.settings import settings_from
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
 from atoll.tensors.merge import MergeError
 from atoll.tensors.settings import CODECS, Codec, MergeSettings, OuterSettings
 from averaged import averaged
-from in_memory import Displacement, FragmentMerger, FragmentState
 
 MakeFragment = Callable[..., FragmentLayout]
 PLAIN = OuterSettings(0.7, 0.0, 0)

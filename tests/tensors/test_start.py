@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from atoll.learner.model_files import was_loaded_by_name
 from atoll.tensors import Layout
-from atoll.tensors.describe import tensors_of
+from atoll.tensors.describe import describe, num_values, tensors_of
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Start
 from atoll.tensors.start import start_of
@@ -23,7 +23,8 @@ def told(model: nn.Module, num_fragments: int = 3) -> Start:
     stored = [
         Versions(p, tiles, gather(layout, p, tensors)) for p, tiles in enumerate(layout.tiles)
     ]
-    return start_of(layout, {name for each in stored for name in each.chain.full.varied})[0]
+    varied = {name for each in stored for name in each.chain.full.varied}
+    return start_of(layout, varied, "auto", num_values(describe(model).frozen))[0]
 
 
 def trained(model: nn.Module, num_steps: int = 50) -> nn.Module:
@@ -77,6 +78,14 @@ def test_pretrained_model_with_a_new_head_is_pretrained() -> None:
 def test_new_head_with_a_norm_on_a_frozen_backbone_is_no_new_model() -> None:
     body = trained(transformer()).requires_grad_(False)
     assert told(nn.Sequential(body, nn.LayerNorm(8), nn.Linear(8, 2)), 1) == "adapter"
+
+
+def test_many_small_adapters_and_a_new_norm_are_no_new_model() -> None:
+    """They are more tensors than the frozen ones, but far fewer values."""
+    body = nn.Linear(64, 64).requires_grad_(False)
+    assert (
+        told(nn.Sequential(body, nn.LayerNorm(64), *(nn.Linear(64, 2) for _ in "abc"))) == "adapter"
+    )
 
 
 def test_a_new_model_may_have_frozen_tensors() -> None:

@@ -18,7 +18,7 @@ from atoll.cli.quantities import mega, short_duration
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.demo.report import Fault, Report
 from atoll.observe.account import account_in
-from atoll.observe.page.history import HELD_OUT
+from atoll.observe.held_out import HELD_OUT
 from atoll.runs.progress import Progress
 
 BAR_COLUMNS = 30

@@ -22,7 +22,8 @@ from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import CutId
 from atoll.demo.file import DemoFile
-from atoll.observe.page.history import Sample, is_ruined, load_history
+from atoll.observe.held_out import is_ruined
+from atoll.observe.page.history import Sample, load_history
 from atoll.observe.tape.read import Tapes
 from atoll.observe.tape.verify import LEDGER, verify
 from atoll.runs.run_folder import RunFolder

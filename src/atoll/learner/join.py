@@ -68,7 +68,14 @@ from atoll.protocol import AccessError, site
 from atoll.protocol.invite import Invite
 from atoll.protocol.model_files import ModelFiles
 from atoll.tensors import Layout, first_difference
-from atoll.tensors.describe import canonical_tensors, describe, digest, shape_of, tensors_of
+from atoll.tensors.describe import (
+    canonical_tensors,
+    describe,
+    digest,
+    num_values,
+    shape_of,
+    tensors_of,
+)
 from atoll.tensors.settings import Start
 from atoll.tensors.start import is_norm, start_of, varied_among
 
@@ -544,7 +551,7 @@ def _start_of(ranks: Ranks | Alone, local: LocalModel, run: _Run, weights: Weigh
     varied = set().union(*ranks.exchange(sorted(varied_among(weights))))
     if run.terms.start == "auto" and was_loaded_by_name(local.model):
         return "trained"
-    return start_of(run.layout, varied, run.terms.start)[0]
+    return start_of(run.layout, varied, run.terms.start, num_values(local.frozen()))[0]
 
 
 def _make_processes(

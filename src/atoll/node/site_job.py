@@ -18,7 +18,7 @@ from atoll.core.syncer.state import FINISHING
 from atoll.deleting import delete_file
 from atoll.node.restarts import FailedStart
 from atoll.node.supervisor import Attempt, CommandLine, ExitReason
-from atoll.observe.page.history import HELD_OUT
+from atoll.observe.held_out import HELD_OUT
 from atoll.observe.status import load_status
 from atoll.protocol import site
 from atoll.protocol.invite import Invite

@@ -1,4 +1,4 @@
-"""Stands in for the tensors of a simulated run. `studies/sites.py` has real ones."""
+"""Stands in for the tensors of a simulated run. `training/tensors.py` has real ones."""
 
 from __future__ import annotations
 

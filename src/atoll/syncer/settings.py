@@ -187,7 +187,7 @@ class SyncerSettings:
         start, evidence = start_of(layout, varied, self.run.start)
         is_auto = self.run.start == "auto"
         if start == "new" and is_auto and training in NOT_NEW:
-            start, evidence = "trained", "the first site has loaded it by name"
+            start, evidence = "trained", "at the first site, it is mostly frozen or loaded by name"
         if start == "new" and is_auto and self.run.done_before:
             start, evidence = "trained", "it is from an earlier run"
         is_new = start == "new"

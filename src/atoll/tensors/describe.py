@@ -239,6 +239,11 @@ def shape_of(tensor: Tensor) -> tuple[int, ...]:
     return tuple(getattr(tensor, "ds_shape", tensor.shape))
 
 
+def num_values(tensors: Mapping[str, Tensor]) -> int:
+    """How many these tensors have together, also if they are sharded."""
+    return sum(prod(shape_of(tensor)) for tensor in tensors.values())
+
+
 def place_of(tensor: Tensor) -> int:
     """A tensor's address, which tied ones share. Empty ones have none, so they get their id."""
     address = local_shard(tensor).data_ptr() if tensor.numel() else 0

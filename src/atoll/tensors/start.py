@@ -6,7 +6,7 @@ pretrained model gets the mean, and its sites scale their learning rate
 
     1. `[run] start`
     2. the first site has loaded its model by name, from a hub (`learner/join.py`)
-    3. nearly all tensors are frozen
+    3. most of its values are frozen. Only a site can count those, and it tells the syncer
     4. the norm layers: every library starts their weights at 1 or 0, and training moves them
 
 Norm weights are recognised by their name and shape: in other layers, `weight` isn't a vector.
@@ -29,12 +29,13 @@ NORM_WEIGHTS = ("weight", "scale", "gamma")
 """What PyTorch, JAX and TensorFlow call the weights of a norm layer."""
 FEW_STEPS = 0.02
 """How far a few trial steps may move a weight. Adam moves it by its learning rate in each."""
-FROZEN_TIMES = 4
-"""With this many times as many frozen tensors, the trained ones are a head or an adapter."""
 
 
 def start_of(
-    layout: Layout, varied: Collection[str], setting: StartSetting = "auto"
+    layout: Layout,
+    varied: Collection[str],
+    setting: StartSetting = "auto",
+    num_frozen_values: int = 0,
 ) -> tuple[Start, str]:
     """The kind of starting model, and the evidence. `varied` names the tensors for which
     `is_varied` is true.
@@ -46,7 +47,7 @@ def start_of(
     parameters = [tensor for tensor in layout.tensors if tensor.numel > 1 and not tensor.is_buffer]
     norms = [parameter.name for parameter in parameters if is_norm(parameter)]
     num_frozen = len(layout.frozen_digests)
-    is_mostly_frozen = num_frozen > FROZEN_TIMES * len(parameters)
+    is_mostly_frozen = num_frozen_values > layout.numel
     has_frozen_norms = num_frozen > 0 and not norms
     if is_mostly_frozen or has_frozen_norms:
         return "adapter", f"{num_frozen} of its tensors are frozen"

@@ -16,6 +16,7 @@ import msgspec
 
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
+from atoll.observe.held_out import HELD_OUT
 from atoll.observe.status import LearnerStatus, Status
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
@@ -34,11 +35,6 @@ MAX_EVENTS = 1000
 MAX_CHANGES = 5000
 MAX_CURVES = 12
 """With more learners than this, the page shows their median and range instead of a curve each."""
-HELD_OUT = ("eval_loss", "val_loss", "val/loss", "valid_loss", "validation_loss")
-"""What trainers call their held-out loss. They evaluate the merged model."""
-
-JUMP = 1.25
-"""If the held-out loss exceeds the best one by more than this factor, it isn't just noise."""
 
 JOINING = "joining"
 TRAINING = "training"
@@ -47,11 +43,6 @@ GONE = "gone"
 FINISHED = "finished"
 
 log = logging.getLogger("atoll.syncer")
-
-
-def is_ruined(loss: float, best: float) -> bool:
-    """Whether the held-out loss is clearly worse than the best one so far."""
-    return 0 < JUMP * best < loss
 
 
 if TYPE_CHECKING:

@@ -1,22 +1,28 @@
 """A syncer's merges without a syncer: the mergers' arithmetic and the rules of trust, on whole
 fragments in memory. A merge returns a new state, and leaves the old one as it is.
+
+`OwnMerger` puts a caller's merge function or outer optimizer in place of Atoll's. The weights, the
+rules of trust and the codecs stay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from itertools import groupby
 from math import fsum
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from atoll.core.effects import Merge
 from atoll.core.ids import USUAL, Coding
+from atoll.core.settings import SettingsError
 from atoll.store.log.chain import tile_digest, version_digest
 from atoll.tensors import kernels
 from atoll.tensors.codecs import Payload, decode
+from atoll.tensors.layout import Layout
 from atoll.tensors.merge import (
     Measured,
     MergedWork,
@@ -27,12 +33,17 @@ from atoll.tensors.merge import (
     peak,
     products,
 )
-from atoll.tensors.pieces import FragmentLayout
+from atoll.tensors.pieces import FragmentLayout, Piece
 from atoll.tensors.published import Published
-from atoll.tensors.settings import Codec, MergeSettings, codec_of
+from atoll.tensors.settings import Codec, MergeSettings, OuterSettings, Rule, codec_of
 from atoll.tensors.tile_files import TileFile, packed, unpack_
-from atoll.tensors.tiles import tiles_of
+from atoll.tensors.tiles import Tile, tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
+
+MergeFunction = Callable[[Tensor, Tensor, str], Tensor]
+"""Gets the sites' pseudo-gradients for a tensor, stacked; their weights; and the tensor's name."""
+OuterFunction = Callable[[list[nn.Parameter]], Optimizer]
+AS_IT_IS = OuterSettings(lr=1.0, momentum=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +87,19 @@ class MergeResult:
     state: FragmentState
     outliers: tuple[str, ...] = ()
     cosines: tuple[tuple[str, float], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """An outer step for a fragment. Each of the `works` has all of its tiles."""
+
+    outer: OuterSettings
+    rule: Rule
+    works: Sequence[Work]
+
+    def merged_work(self, group: Sequence[Tile]) -> MergedWork:
+        works = [replace(e, tiles=[e.tiles[tile.number] for tile in group]) for e in self.works]
+        return MergedWork(kernels, self.rule, group, works)
 
 
 class FragmentMerger:
@@ -129,7 +153,7 @@ class FragmentMerger:
         try:
             files = [TileFile.of("fp32", packed(tile, flat)) for tile in self.tiles]
         except ValueError as error:
-            raise MergeError("a contribution has infinite or NaN values") from error
+            raise MergeError("a change has infinite or NaN values") from error
         return [measured(kernels, tile, file) for tile, file in zip(self.tiles, files, strict=True)]
 
     def _step(
@@ -139,30 +163,93 @@ class FragmentMerger:
         verdict: Verdict,
         guests: Sequence[bool],
     ) -> FragmentState:
-        outer = self.settings.outer.at(state.version + 1)
+        plan = self._plan_step(state, list(map(Work, sent, verdict.parameters, guests)))
         codec = codec_of(self._coding, self.settings.downlink_codec)
         values, owed = state.published.values.clone(), tuple(each.clone() for each in state.owed)
         step: list[Measured] = []
-        for _, grouped in groupby(self.tiles, lambda tile: tile.group):
-            tiles = list(grouped)
-            arrived = [[each[tile.number] for tile in tiles] for each in sent]
+        for tiles in self._groups():
             if tiles[0].is_buffer:
-                terms = [(e[0].file, c) for e, c in zip(arrived, verdict.buffers, strict=True)]
+                files = [each[tiles[0].number].file for each in sent]
+                terms = list(zip(files, verdict.buffers, strict=True))
                 step.append(Measured(merged_buffers(packed(tiles[0], values), terms), ()))
                 unpack_(tiles[0], step[-1].file.values(), values)
                 continue
-            works = list(map(Work, arrived, verdict.parameters, guests))
-            merged = MergedWork(kernels, self.settings.rule, tiles, works)
+            merged = plan.merged_work(tiles)
             for index, tile in enumerate(tiles):
-                step.append(merged.step_(index, owed[tile.number], outer, codec))
+                step.append(merged.step_(index, owed[tile.number], plan.outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
         digest = version_digest(state.published.digest, [tile_digest(e.file.body) for e in step])
         return FragmentState(Published(state.version + 1, digest, values), owed, tuple(step))
 
+    def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
+        return Step(self.settings.outer.at(state.version + 1), self.settings.rule, works)
 
-def mergers_of(
-    fragments: Sequence[FragmentLayout], settings: MergeSettings
-) -> list[FragmentMerger]:
-    """One merger for each fragment of a run. They share one `WorkHistory`."""
-    history = WorkHistory()
-    return [FragmentMerger(each, settings, history, n) for n, each in enumerate(fragments)]
+    def _groups(self) -> list[list[Tile]]:
+        return [list(tiles) for _, tiles in groupby(self.tiles, lambda tile: tile.group)]
+
+
+class OwnMerger(FragmentMerger):
+    """Call `use` before the first merge. Its outer optimizer has state, so merges can't branch."""
+
+    def use(self, layout: Layout, merge: MergeFunction | None, outer: OuterFunction | None) -> None:
+        """None stands for Atoll's own."""
+        self._merge, self._make_outer = merge, outer
+        self._shapes = {spec.name: spec.shape for spec in layout.tensors}
+        self._pieces = [piece for piece in self.fragment.pieces if not piece.is_buffer]
+        self._outer: Optimizer | None = None
+
+    def initial(self, theta: Tensor) -> FragmentState:
+        self._exact = theta.clone()
+        """The outer optimizer's values. The published ones only differ by what is owed."""
+        self._parameters = [nn.Parameter(self._view(self._exact, each)) for each in self._pieces]
+        if self._make_outer is not None and self._parameters:
+            self._outer = self._make_outer(self._parameters)
+        return super().initial(theta)
+
+    def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
+        step = super()._plan_step(state, works)
+        change = self._by_rule(step) if self._merge is None else self._by_function(works)
+        if self._outer is None:
+            return Step(step.outer, "mean", [Work(self._tiled(change), 1.0)])
+        for parameter, piece in zip(self._parameters, self._pieces, strict=True):
+            parameter.grad = -self._view(change, piece)
+        before = self._exact.clone()
+        self._outer.step()
+        return Step(AS_IT_IS, "mean", [Work(self._tiled(self._exact - before), 1.0)])
+
+    def _by_rule(self, step: Step) -> Tensor:
+        change = torch.zeros(self.fragment.numel)
+        for tiles in self._groups():
+            if not tiles[0].is_buffer:
+                merged = step.merged_work(tiles)
+                for index, tile in enumerate(tiles):
+                    owed = torch.zeros(tile.size, dtype=torch.bfloat16)
+                    unpack_(tile, merged.step_(index, owed, AS_IT_IS, "fp32").file.values(), change)
+        return change
+
+    def _by_function(self, works: Sequence[Work]) -> Tensor:
+        assert self._merge is not None
+        works = [work for work in works if work.coefficient]
+        change, sent = (
+            torch.zeros(self.fragment.numel),
+            torch.zeros(len(works), self.fragment.numel),
+        )
+        for flat, work in zip(sent, works, strict=True):
+            for tile in self.tiles:
+                unpack_(tile, work.tiles[tile.number].file.values(), flat)
+        for piece in self._pieces if works else ():
+            stacked = -torch.stack([self._view(flat, piece) for flat in sent])
+            weights = torch.tensor([work.coefficient for work in works])
+            merged: object = self._merge(stacked, weights, piece.name)
+            if not isinstance(merged, Tensor) or merged.shape != stacked.shape[1:]:
+                what = tuple(merged.shape) if isinstance(merged, Tensor) else type(merged).__name__
+                raise SettingsError(
+                    f"merge has returned {what} for {piece.name}: return a tensor of shape "
+                    f"{tuple(stacked.shape[1:])}, like one site's pseudo-gradient"
+                )
+            self._view(change, piece).copy_(-merged.detach())
+        return change
+
+    def _view(self, flat: Tensor, piece: Piece) -> Tensor:
+        shape = self._shapes[piece.name]
+        return flat[piece.offset : piece.stop].view((-1, *shape[1:]) if shape else ())

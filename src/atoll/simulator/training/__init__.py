@@ -1,0 +1,1 @@
+"""`atoll.simulate`: real training and real merges in the simulated world."""

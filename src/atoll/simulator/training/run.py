@@ -1,0 +1,272 @@
+"""`atoll.simulate`: builds the simulated world for a task, runs it, and scores its model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from functools import cached_property, partial
+from typing import Any
+
+from torch import nn
+
+from atoll.core.reasons import ENDED
+from atoll.core.settings import (
+    JobSettings,
+    ProtocolSettings,
+    RunSettings,
+    SettingsError,
+    refuse_unknown,
+)
+from atoll.simulator.network import Island
+from atoll.simulator.training.merger import MergeFunction, OuterFunction
+from atoll.simulator.training.site import MEGABIT_BYTES, Failure, SimulatedSite
+from atoll.simulator.training.task import Curve, Task, progress_bar
+from atoll.simulator.training.tensors import RunTensors
+from atoll.simulator.wire import body_sizes
+from atoll.simulator.world import Conditions, World
+from atoll.syncer.settings import SyncerSettings, settings_from
+from atoll.tensors.merge import MergeError
+from atoll.tensors.settings import MergeSettings, OuterSettings
+from atoll.tensors.sizes import coding_sizes, encoded_bytes
+
+MERGE_S = 0.2
+MISCOUNT = 50
+STUCK_S = 3 * 3600.0
+"""Longer than any deadline of the cores. A run without sites has none, and would wait for good."""
+TABLES: Mapping[str, Any] = {
+    "run": RunSettings,
+    "protocol": ProtocolSettings,
+    "merge": MergeSettings,
+    "outer": OuterSettings,
+    "job": JobSettings,
+}
+KEYS = ("recipe", "uplink", *TABLES)
+
+
+@dataclass
+class Simulation:
+    """What `simulate` returns."""
+
+    curve: Curve
+    """The shared model's scores. If the training has diverged, the last one is NaN."""
+    model: nn.Module = field(repr=False)
+    """The final model."""
+    why: str
+    """Why the run has ended."""
+    merging: str
+    """How Atoll would merge this model, and why."""
+    num_rounds: float
+    """How often each fragment was merged, on average."""
+    bytes_per_site: float
+    """What a site has sent and received, on average."""
+    site_steps: list[int]
+    """The steps that each site has taken."""
+    status: dict[str, Any] = field(repr=False)
+    """The syncer's last status. Its keys may change between versions."""
+    _train_data_parallel: Callable[[], Curve] = field(repr=False)
+
+    @cached_property
+    def data_parallel(self) -> Curve:
+        """The same task with data-parallel training. It is trained when you first read this.
+
+        Its seconds are calculated: the slowest site's part of a step, and then an all-reduce in
+        bf16 over the slowest link. Nothing fails there, and every site is there from the start.
+        """
+        return self._train_data_parallel()
+
+
+def simulate(
+    task: Task,
+    sites: int | Sequence[SimulatedSite] = 4,
+    *,
+    merge: MergeFunction | None = None,
+    outer: OuterFunction | None = None,
+    settings: Mapping[str, Any] | None = None,
+    syncer_failures: Sequence[Failure] = (),
+    seed: int = 0,
+    num_scores: int = 20,
+) -> Simulation:
+    """Train a task at several sites, in this process and in simulated time.
+
+    The training, the merges and the codecs are real, and the cores of a real run decide what
+    happens when. It takes about as long as the sites' steps together, and memory for all their
+    models. This sets torch's seed; the same seed gives the same run.
+
+    Args:
+        task: The training, as it would run on one machine.
+        sites: How many equal sites there are, or a description of each.
+        merge: Replaces Atoll's merge rule. It is called as `merge(pseudo_gradients, weights, name)`
+            for each parameter, or for the rows that a fragment has of it. `pseudo_gradients[m]` is
+            the shared model's values minus those of a site, in fp32 on the CPU. `weights` has a
+            number for each of these sites. They add up to 1, or to less while work is late. It
+            returns one pseudo-gradient. The mean is `torch.tensordot(weights, pseudo_gradients,
+            1)`.
+        outer: Replaces Atoll's outer optimizer. It gets a fragment's parameters, and returns a
+            torch optimizer, which steps once for each merge of that fragment.
+        settings: The tables of a run file, as in `{"protocol": {"H": 50}}` or `{"recipe":
+            "paper"}`.
+        syncer_failures: When the syncer is `killed`.
+        seed: For the model, the order of the rows, and the jitter of the steps.
+        num_scores: How often to score the model after its start.
+
+    With `merge` or `outer`, a fine-tune's learning rate isn't scaled, unless `[run] rate_factor`
+    says so.
+    """
+    described = [SimulatedSite()] * sites if isinstance(sites, int) else list(sites)
+    if all(site.is_guest for site in described) or not task.steps:
+        raise SettingsError("a run needs a step, and a site that isn't a guest: add that")
+    named = {_name_of(number): site for number, site in enumerate(described)}
+    first = task.first_model(seed)
+    run = _settings(task, described, settings or {}, is_own_step=bool(merge or outer))
+    numel = sum(each.numel() for each in first.parameters() if each.requires_grad)
+    run = replace(run, protocol=run.protocol.for_model(numel))
+    tensors = RunTensors(task, first, named, run)
+    tensors.merge_with(merge, outer)
+    world = tensors.world = _world_of(tensors, named, run, seed)
+    last_event_s = _schedule_failures(world, named, syncer_failures)
+    curve, why = _run_to_end(task, tensors, num_scores, last_event_s)
+
+    def train_data_parallel() -> Curve:
+        alone, step_s = task.alone(seed, num_scores), _data_parallel_step_s(described, numel)
+        return replace(alone, seconds=[steps * step_s for steps in alone.steps])
+
+    core, nodes = world.syncer.core, world.learners.values()
+    return Simulation(
+        curve=curve,
+        model=tensors.model(),
+        why=why,
+        merging=str(tensors.merging),
+        num_rounds=core.state.tally.merges / run.protocol.P,
+        bytes_per_site=sum(node.up.num_bytes + node.down.num_bytes for node in nodes) / len(nodes),
+        site_steps=list(tensors.steps.values()),
+        status=dict(core.status()),
+        _train_data_parallel=train_data_parallel,
+    )
+
+
+def _name_of(number: int) -> str:
+    """a, b, ..., z, za, zb, ..."""
+    return "z" * (number // 26) + chr(ord("a") + number % 26)
+
+
+def _settings(
+    task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], is_own_step: bool
+) -> SyncerSettings:
+    for key in tables.keys() - KEYS:
+        raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}")
+    for name, kind in TABLES.items():
+        internal = {each.name for each in fields(kind)}  # an experiment may set these too
+        refuse_unknown(kind, dict.fromkeys(tables.get(name, {}).keys() - internal), name)
+    run: dict[str, Any] = {"run": "simulated", "layout": "layout"}
+    if task.loop == "endless":
+        run["budget_steps"] = task.steps
+    if is_own_step:
+        run["rate_factor"] = 1.0
+    protocol = {"M": sum(not site.is_guest for site in sites), **tables.get("protocol", {})}
+    return settings_from({**tables, "run": {**run, **tables.get("run", {})}, "protocol": protocol})
+
+
+def _world_of(
+    tensors: RunTensors, sites: Mapping[str, SimulatedSite], run: SyncerSettings, seed: int
+) -> World:
+    islands = [
+        Island(
+            name,
+            tensors.step_s(name, tensors.script.batch_size(site)),
+            link=site.link,
+            joins_at_s=site.joins_at_s,
+            is_guest=site.is_guest,
+        )
+        for name, site in sites.items()
+    ]
+    sizes = tuple(fragment.numel for fragment in tensors.layout.fragments)
+    # Every site has the first model already, so version 0 travels in the cheapest codec.
+    bodies = body_sizes(sizes, run.uplink, run.merge.downlink_codec, "int4")
+    terms = replace(run.run, fragment_sizes=sizes)
+    if any(island.link.up_bytes_s or island.link.down_bytes_s for island in islands):
+        codings = coding_sizes(lambda codec: encoded_bytes(codec, sum(sizes)))
+        has_int4 = run.uplink == run.merge.downlink_codec == "int4"
+        terms = replace(terms, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
+        terms = replace(terms, coding_sizes=codings if has_int4 else {})
+    conditions = Conditions(seed, MERGE_S, bodies, check=False, is_new_model=tensors.merging.is_new)
+    return World(run.protocol, terms, islands, conditions, tensors)
+
+
+def _schedule_failures(
+    world: World, sites: Mapping[str, SimulatedSite], of_syncer: Sequence[Failure]
+) -> float:
+    """Returns the time after which no site joins or comes back."""
+    times_s = [site.joins_at_s for site in sites.values()]
+
+    def schedule(failure: Failure, begin: Callable[[], None], end: Callable[[], None]) -> None:
+        world.clock.at(failure.at_s, begin)
+        if failure.for_s < math.inf:
+            times_s.append(failure.at_s + failure.for_s)
+            world.clock.at(times_s[-1], end)
+
+    for name, site in sites.items():
+        node = world.learners[name]
+        for failure in site.failures:
+            boast = partial(setattr, node, "boast")
+            actions: dict[str, tuple[Callable[[], None], Callable[[], None]]] = {
+                "killed": (node.kill, node.revive),
+                "cut off": (node.cut_link, node.mend_link),
+                "hung": (partial(node.stall, min(failure.for_s, 1e9)), lambda: None),
+                "miscounting": (partial(boast, MISCOUNT), partial(boast, 1)),
+            }
+            schedule(failure, *actions[failure.kind])
+    for failure in of_syncer:
+        if failure.kind != "killed" or failure.for_s == math.inf:
+            raise SettingsError('the syncer can only fail as in Failure("killed", at_s, for_s)')
+        schedule(failure, world.syncer.kill, world.syncer.start)
+    return max(times_s)
+
+
+def _run_to_end(
+    task: Task, tensors: RunTensors, num_scores: int, last_event_s: float
+) -> tuple[Curve, str]:
+    world, curve = tensors.world, Curve()
+
+    def score() -> float:
+        return task.score_of(tensors.model())
+
+    curve.add(0.0, 0.0, score())
+    steps, merges, merged_s = 0.0, 0, last_event_s
+    try:
+        with progress_bar(f"{len(world.learners)} sites") as show:
+            while (state := world.syncer.core.state).phase != ENDED:
+                if state.tally.merges != merges:
+                    merges, merged_s = state.tally.merges, max(last_event_s, world.clock.now_s)
+                    steps = tensors.num_rows / task.batch_size
+                    show(steps / task.steps)
+                    if len(curve.steps) <= min(num_scores - 1, num_scores * steps / task.steps):
+                        curve.add(steps, world.clock.now_s, score())
+                if not world.clock.run_one() or _is_stuck(world, merged_s):
+                    why = f"it can't go on: {world.syncer.core.status()['waiting'] or 'no merges'}"
+                    break
+            else:
+                why = state.why
+        last = score()
+    except MergeError as error:
+        why, last = f"it has diverged: {error}", math.nan
+    curve.add(tensors.num_rows / task.batch_size, world.clock.now_s, last)
+    return curve, why
+
+
+def _is_stuck(world: World, merged_s: float) -> bool:
+    idle_s = world.clock.now_s - merged_s
+    if idle_s < STUCK_S:
+        return False
+    step_s = max(node.island.step_s for node in world.learners.values())
+    return idle_s > STUCK_S + 2 * step_s * max(
+        world.settings.H, world.syncer.core.state.paced_steps
+    )
+
+
+def _data_parallel_step_s(sites: Sequence[SimulatedSite], numel: int) -> float:
+    M = len(sites)
+    mbit_s = min(min(site.up_mbit_s, site.down_mbit_s) for site in sites)
+    ring_s = 2 * (M - 1) / M * encoded_bytes("bf16", numel) / (mbit_s * MEGABIT_BYTES)
+    latency_s = 2 * (M - 1) * max(site.latency_s for site in sites)
+    return max(site.step_s for site in sites) / M + ring_s + latency_s
