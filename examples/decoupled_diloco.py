@@ -89,7 +89,7 @@ class Syncer:
         weights = torch.tensor([weight for _, weight in sent])
         for name in self.fragments[p]:
             deltas = torch.stack([delta[name] for delta, _ in sent])
-            rule = "mean" if "embed" in name else self.recipe.rule
+            rule = "mean" if "embed" in name and self.recipe.rule == "rda" else self.recipe.rule
             self.theta[name].grad = merged(deltas, weights / weights.sum(), rule)
         self.outer[p].step()
         return {name: self.theta[name].detach().clone() for name in self.fragments[p]}
@@ -102,13 +102,15 @@ def merged(deltas, weights, rule):
     if rule == "rda":  # radial-directional averaging: the mean length, in the mean direction
         return length * normalize(weights @ normalize(flat), dim=0).view(shape)
     if rule == "lifted" and mean.dim() == 2:
-        level = lifted(mean) if shape[0] <= shape[1] else lifted(mean.T).T
+        level = torch.cat([lifted(rows) for rows in mean.tensor_split(-(-len(mean) // 512))])
         return level * (length / level.norm()).clamp(max=1)
     return mean
 
 
 def lifted(matrix):
     """Make all directions about as strong as the strong ones, with an SVD of only a quarter."""
+    if len(matrix) > len(matrix.T):
+        return lifted(matrix.T).T
     n, k = len(matrix), max(1, len(matrix) // 4)
     basis = torch.linalg.qr(matrix @ matrix[torch.arange(k) * n // k].T).Q
     U, strengths, V = torch.linalg.svd(basis.T @ matrix, full_matrices=False)

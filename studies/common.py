@@ -93,6 +93,7 @@ def figures_of(run: Simulation) -> dict[str, float]:
     return {
         "score": run.curve.score,
         "steps": run.curve.steps[-1],
+        "site_steps": site_steps,
         "seconds": run.curve.seconds[-1],
         "rounds": run.num_rounds,
         "bits": 4 * run.bytes_per_site / _num_trained(run.model) / site_steps,

@@ -3,14 +3,15 @@
     python studies/rules.py [--only PATTERN] [--write]
 
 A model is trained with each rule that no other study covers, and without it. No setting turns
-most of them off, so they are patched out of the cores. All take about half an hour on one core.
- They need the extra `hf`, and Debian's `wordnet-base`.
+most of them off, so they are patched out of the cores. All take about an hour on one core.
+They need the extra `hf`, and Debian's `wordnet-base`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -75,15 +76,26 @@ def with_whole_batches(seed: int, has_rule: bool) -> Result:
     return result_of(task, [SITE] * 4, seed=seed)
 
 
-def fine_tuned(seed: int, has_rule: bool) -> Result:
-    """MiniLM at four sites with whole batches, at the rate at which one machine does best."""
+def without(power: str, has_rule: bool) -> AbstractContextManager[object]:
+    """Unless the run has the rule, sites are told a power of 1."""
     usual = scaling.of_member
 
     def of_member(*arguments: Any) -> Scaling:
-        return usual(*arguments) if has_rule else usual(*arguments)._replace(momentum_power=1.0)
+        return usual(*arguments)._replace(**{} if has_rule else {power: 1.0})
 
-    with patch.object(scaling, "of_member", of_member):
+    return patch.object(scaling, "of_member", of_member)
+
+
+def fine_tuned(seed: int, has_rule: bool) -> Result:
+    """MiniLM at four sites with whole batches, at the rate at which one machine does best."""
+    with without("momentum_power", has_rule):
         return result_of(Encoder().at(4e-4, 96, accumulation=1), [SITE] * 4, seed=seed)
+
+
+def pre_trained(seed: int, has_rule: bool) -> Result:
+    """The first typical case of `recipe/study.py`."""
+    with without("beta2_power", has_rule):
+        return result_of(Decoder(peak_rate=2.8e-3).task(), [SITE] * 8, seed=seed)
 
 
 def at_two_sites(rate: float, seed: int, has_rule: bool) -> Result:
@@ -101,6 +113,7 @@ RULES: dict[str, Callable[[int, bool], Result]] = {
     "a site is left behind": with_thin_link,
     "the schedule follows the run": with_whole_batches,
     "beta1 is lowered": fine_tuned,
+    "beta2 is raised": pre_trained,
     "two sites have no momentum, at the best rate": partial(at_two_sites, 4e-4),
     "two sites have no momentum, at a quarter of that rate": partial(at_two_sites, 1e-4),
 }
@@ -113,10 +126,10 @@ def main() -> None:
     torch.set_num_threads(1)
     for name, run in RULES.items():
         if re.search(arguments.only, name):
-            usual, without = ([run(seed, has_rule) for seed in SEEDS] for has_rule in (True, False))
-            print(f"{name}: with {usual}, without {without}", flush=True)
+            usual, other = ([run(seed, has_rule) for seed in SEEDS] for has_rule in (True, False))
+            print(f"{name}: with {usual}, without {other}", flush=True)
             if arguments.write:
-                write_results("rules", {name: {"with": usual, "without": without}})
+                write_results("rules", {name: {"with": usual, "without": other}})
 
 
 if __name__ == "__main__":

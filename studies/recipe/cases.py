@@ -62,6 +62,7 @@ class Case:
     """To the task."""
     settings: dict[str, Any] = field(default_factory=dict)
     methods: tuple[str, ...] = ("default",)
+    num_sites: int = 8
 
 
 def decoder(model: Decoder, special: str = "", sites: Sites = EIGHT, **others: Any) -> Case:
@@ -73,6 +74,10 @@ def decoder(model: Decoder, special: str = "", sites: Sites = EIGHT, **others: A
 def with_rounds_of(H: int, model: Decoder) -> Case:
     protocol = {"H": H, "first_H": H, "P": min(H, 8)}
     return decoder(model, f"rounds of {H}", settings={"protocol": protocol})
+
+
+def at_sites(M: int, model: Decoder) -> Case:
+    return decoder(model, f"{M} sites", partial(equal, M), num_sites=M)
 
 
 def choice_cases() -> list[Case]:
@@ -88,17 +93,19 @@ def typical_cases() -> list[Case]:
     """Eight sites with a divided batch, unless the name says otherwise."""
     return [
         decoder(Decoder(), methods=("default", "paper")),
-        decoder(Decoder(), "two sites", partial(equal, 2)),
-        decoder(Decoder(), "four sites", partial(equal, 4)),
+        *(at_sites(M, Decoder()) for M in (2, 4)),
         decoder(Decoder(), "thin links", with_thin_links),
         decoder(Decoder(), "no accumulation", changes={"accumulation": 1}),
-        decoder(Decoder(has_experts=True), methods=("default", "paper")),
+        decoder(Decoder(has_experts=True)),
+    ]
+
+
+def rough_cases() -> list[Case]:
+    return [
         decoder(Decoder(optimizer="muon")),
-        decoder(Decoder(is_tied=False)),
         decoder(Decoder(), "a late site of four", with_late_site),
         decoder(Decoder(), "kills", with_kills),
         decoder(Decoder(), "a lone survivor", with_survivor),
-        decoder(Decoder(width=256)),
     ]
 
 
@@ -107,11 +114,17 @@ def round_cases() -> list[Case]:
     short, long = Decoder(budget_steps=500), Decoder(budget_steps=8000)
     return [
         decoder(short),
+        *(at_sites(M, short) for M in (2, 4)),
         *(with_rounds_of(H, short) for H in (4, 48)),
         *(with_rounds_of(H, Decoder()) for H in (4, 48)),
         with_rounds_of(48, long),
         decoder(long),
     ]
+
+
+def trial_cases() -> list[Case]:
+    """Those whose figures a short run is told (`trials.py`)."""
+    return typical_cases() + round_cases()
 
 
 def other_cases() -> list[Case]:
@@ -135,5 +148,6 @@ GROUPS = {
     "choices": choice_cases,
     "typical": typical_cases,
     "rounds": round_cases,
+    "rough": rough_cases,
     "other": other_cases,
 }

@@ -26,7 +26,7 @@ import trl
 from atoll.demo.trainer.model import to_hf_config
 from common import call, parser_of, write_results
 from recipe.study import tuned
-from recipe.tasks import COOLDOWN, VOCABULARY, WARMUP, Decoder
+from recipe.tasks import COOLDOWN, VOCABULARY, WARMUP, Decoder, english
 
 NUM_SITES, ROW_S = 8, 0.15
 COUNTED = Path(__file__).resolve().parents[1] / "same_config" / "counted.py"
@@ -44,7 +44,7 @@ def write_inputs(task: Decoder, folder: Path) -> None:
     tokenizer = tokenizers.Tokenizer(vocabulary)
     wrapped = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="0")
     wrapped.save_pretrained(folder / "new")
-    rows = task.rows[: task.budget_steps * task.batch_size].tolist()
+    rows = english()[0][: task.budget_steps * task.batch_size].tolist()
     datasets.Dataset.from_dict({"input_ids": rows}).to_parquet(folder / "data" / "train.parquet")
     cooldown = {"num_decay_steps": int(COOLDOWN * task.budget_steps), "decay_type": "linear"}
     config = {
@@ -70,9 +70,10 @@ def write_inputs(task: Decoder, folder: Path) -> None:
 
 
 @torch.no_grad()
-def loss_of(task: Decoder, folder: Path) -> float:
+def loss_of(folder: Path) -> float:
     model = transformers.AutoModelForCausalLM.from_pretrained(folder).eval()
-    return round(float(model(task.held_out, labels=task.held_out).loss), 4)
+    _, held_out = english()
+    return round(float(model(held_out, labels=held_out).loss), 4)
 
 
 def main() -> None:
@@ -89,7 +90,7 @@ def main() -> None:
         finally:
             call("atoll down reef", eight)
         call(f"python {SFT}", one)
-        alone, together = loss_of(task, one / "out"), loss_of(task, eight / "reef-model")
+        alone, together = loss_of(one / "out"), loss_of(eight / "reef-model")
     results = {"one machine": alone, "eight sites": together}
     print(f"{results}: {together / alone - 1:+.1%}")
     if arguments.write:

@@ -101,6 +101,11 @@ def problem_of(case: Case) -> tuple[Problem, str]:
     return problem, case.name.partition(",")[0]
 
 
+def goal_of(case: Case, seed: int) -> float:
+    """The baseline's score."""
+    return one_machine(*problem_of(case), seed)
+
+
 def together(case: Case, problem: Problem, method: str, seed: int) -> dict[str, float]:
     task, options = problem.task(**case.changes), {"settings": case.settings} | METHODS[method]
     return figures_of(atoll.simulate(task, case.sites(task), seed=seed, num_scores=1, **options))
@@ -125,11 +130,10 @@ def print_table(group: str) -> None:
             runs = RUNS.stored(case.name, method)
             if not runs:
                 continue
-            problem, baseline = problem_of(case)
-            goals = [RUNS.stored(baseline, "alone")[seed]["score"] for seed in runs]
+            goals = [goal_of(case, seed) for seed in runs]
             scores = [run["score"] for run in runs.values()]
             text = ", ".join(f"{score:.3g}" for score in scores)
-            if isinstance(problem, Decoder):
+            if isinstance(case.problem(), Decoder):
                 above = [score / goal - 1 for score, goal in zip(scores, goals, strict=True)]
                 text = ", ".join(f"{100 * share:+.1f}" for share in above) + "%"
             rounds, bits = (

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, silu
 from torch.optim import SGD, AdamW, Optimizer
 
+import atoll
 from atoll.demo.trainer.model import build_model, rotary_tables
 from atoll.demo.trainer.settings import ModelSettings, OptimizerSettings
 from atoll.demo.trainer.step import build_optimizer
@@ -120,8 +121,11 @@ class Decoder(Problem):
             "experts": self.has_experts,
         }
         self.name = ", ".join([f"width {self.width}", *filter(specials.get, specials)])
+
+    def task(self, **changes: Any) -> atoll.Task:
         self.rows, self.held_out = english()
         self.parts = torch.zeros(len(self.rows))
+        return super().task(**changes)
 
     def model(self) -> nn.Module:
         heads = self.width // 32

@@ -97,6 +97,10 @@ class Run:
         )
 
     @property
+    def name(self) -> str:
+        return f"{self.row}, {self.steps} steps"
+
+    @property
     def rate(self) -> float:
         return best_rate(self.kind, self.steps) / (4 if self.is_low else 1)
 
@@ -108,15 +112,17 @@ class Run:
         sites, settings = [site] * self.num_sites, METHODS[self.method]
         return figures_of(atoll.simulate(task, sites, settings=settings, seed=seed, num_scores=1))
 
+    def stored(self) -> dict[int, dict[str, float]]:
+        return RUNS.stored(self.name, self.method)
+
     def share(self, seed: int) -> float:
         """Of one machine's gain. This does the runs if they are missing."""
         one = alone(self.kind, self.steps, self.rate, seed)
-        name = f"{self.row}, {self.steps} steps"
-        score = RUNS.get(name, self.method, seed, lambda: self.together(seed))["score"]
+        score = RUNS.get(self.name, self.method, seed, lambda: self.together(seed))["score"]
         return (one["before"] - score) / (one["before"] - one["score"])
 
     def cell(self) -> str:
-        seeds = RUNS.stored(f"{self.row}, {self.steps} steps", self.method)
+        seeds = self.stored()
         return ", ".join(f"{100 * self.share(seed):.0f}" for seed in seeds) + "%" * bool(seeds)
 
 
@@ -165,7 +171,7 @@ def main() -> None:
         print(*map(table, GROUPS), sep="\n\n")
         return
     for run in sorted(GROUPS[arguments.queue](), key=lambda run: run.steps):
-        for seed in SEEDS if re.search(arguments.only, f"{run.row}, {run.steps}") else ():
+        for seed in SEEDS if re.search(arguments.only, run.name) else ():
             run.share(seed)
 
 

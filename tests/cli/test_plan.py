@@ -76,3 +76,11 @@ def test_plan_names_the_syncers_link_if_that_is_the_limit(capsys):
     job = ("--params", "8B", "--pretrained", "--step-s", 5, "--steps", 800)
     assert command("plan", *job, "--syncer-mbit-s", 1000) == 0
     assert "because of the syncer's link" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.slow
+def test_short_run_is_told_what_to_expect(capsys):
+    job = ("--params", "42M", "--pretrained", "--step-s", 15, "--accumulation", 8)
+    assert plan(*job, "--steps", 40, "--gpus", 1) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert "8 merges this run is short for 4 sites" in said and "of one machine's gain" in said

@@ -25,6 +25,10 @@ Make = Callable[[Any], Optimizer]
 ROWS = torch.linspace(-1, 1, 24).view(6, 4)
 
 
+class Lion(AdamW):
+    """Its second beta means something else."""
+
+
 def backward(model: nn.Module) -> None:
     model.zero_grad()
     model(ROWS).square().mean().backward()
@@ -181,3 +185,26 @@ def test_new_model_with_two_optimizers_is_a_game_unless_one_is_muon(
 ) -> None:
     optimizers = [make([nn.Parameter(torch.zeros(2, 2))]) for make in kinds]
     assert kind_of_training("new", optimizers, None) == training
+
+
+@pytest.mark.parametrize(
+    ("kind", "beta2", "power", "applied"),
+    [
+        (AdamW, 0.95, 0.5, 0.95**0.5),
+        (AdamW, 0.98, 0.125, 0.995),
+        (AdamW, 0.999, 0.125, 0.999),
+        (Lion, 0.95, 0.5, 0.95),
+    ],
+)
+def test_low_beta2_is_raised_during_a_step(
+    kind: type[AdamW], beta2: float, power: float, applied: float
+) -> None:
+    model = nn.Linear(4, 2)
+    optimizer = kind(model.parameters(), betas=(0.9, beta2))
+    ScaledSteps(optimizer, lambda: Scaling(beta2_power=power)).hook()
+    backward(model)
+    optimizer.step()
+    squares = optimizer.state[model.weight]["exp_avg_sq"]
+    assert model.weight.grad is not None
+    torch.testing.assert_close(squares, (1 - applied) * model.weight.grad**2)
+    assert optimizer.param_groups[0]["betas"] == (0.9, beta2)

@@ -13,6 +13,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
+from atoll.core.quality import outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.syncer.causes import shown_links
 from atoll.core.syncer.pacing import WITH_BITS, reason
@@ -164,6 +165,8 @@ def document(predicted: Prediction) -> dict[str, Any]:
         "fragments": predicted.P,
         "uplinks": {site.name: predicted.uplink_of(site) for site in predicted.setup.sites},
         "downlink": predicted.downlink,
+        "rounds": predicted.extent.rounds,
+        "outlook": outlook(predicted.extent),
         "too_slow": {name: needs for name, (_, needs) in predicted.pace.too_slow.items()},
         **{name: getattr(predicted, name) for name in FIGURES},
     }
@@ -204,6 +207,7 @@ def _show(predicted: Prediction) -> None:
     rows = {
         "a site's batch": _batch(predicted),
         "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
+        "the model": _quality(predicted),
         "time": (
             short_duration(HOUR_S * predicted.hours),
             (f"{setup.steps // predicted.division:,} steps in all" if setup.steps else length)
@@ -283,6 +287,12 @@ def _batch(predicted: Prediction) -> tuple[str, str]:
     return f"1/{predicted.division} of the config's", text + (f", cost {cost:,.0f}" if cost else "")
 
 
+def _quality(predicted: Prediction) -> tuple[str, str]:
+    extent = predicted.extent
+    enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
+    return f"{extent.rounds:,} merges", outlook(extent) or enough * (extent.num_sites > 1)
+
+
 def _why_that_long(predicted: Prediction) -> str:
     took = short_duration(predicted.round_s)
     if predicted.pace.steps < predicted.H and predicted.pace.coding == USUAL:
@@ -294,8 +304,6 @@ def _why_that_long(predicted: Prediction) -> str:
     if predicted.pace.link is None and not predicted.pace.is_awaiting:
         cores, usual = predicted.setup.syncer.cores, usual_H(len(predicted.setup.sites))
         why += f": it has {cores} cores, and {usual} steps need {cores * predicted.H // usual}"
-    if not predicted.setup.pretrained:
-        why += ". Long rounds cost a new model some quality (docs/results.md)"
     return f"{took}{WITH_BITS[predicted.pace.coding]}, because {why}"
 
 

@@ -10,6 +10,7 @@ A site prints its own lines at its first step. The syncer words the same for all
     model  it received 8 rows in the first step
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
+    expect this run is short for 4 sites. With 120 steps and 19 merges, ...
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from dataclasses import dataclass
 from atoll.core.job import LEAST_ROWS, MARKED, WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
+from atoll.core.quality import outlook
 from atoll.core.received import NOTHING, Received
-from atoll.core.scaling import scaled_rate
+from atoll.core.scaling import scaled_beta2, scaled_rate
 from atoll.core.syncer.causes import enumerated
 
 HEADING = "what Atoll changes in this training"
@@ -65,9 +67,15 @@ class SiteChanges:
         """A sentence for each subject that has one."""
         plan = self.plan
         if plan is None:  # it only shares the steps
-            return {"rate": self._rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
+            sentences = {"rate": self._rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
+        else:
+            sentences = self._of_plan(plan)
+        sentences["expect"] = outlook(self.run.extent)
+        return {subject: text for subject, text in sentences.items() if text}
+
+    def _of_plan(self, plan: Plan) -> dict[str, str]:
         facts = filter(None, [plan.remarks.guesses, f'training = "{plan.job.training}"'])
-        sentences = {
+        return {
             "batch": self._batch(plan),
             "steps": self._steps(plan),
             "rate": self._rate(plan),
@@ -76,7 +84,6 @@ class SiteChanges:
             "files": plan.remarks.files,
             "job": f"{', '.join(facts)}. {TO_CORRECT}",
         }
-        return {subject: text for subject, text in sentences.items() if text}
 
     def _batch(self, plan: Plan) -> str:
         job, assignment = plan.job, plan.assignment
@@ -120,7 +127,10 @@ class SiteChanges:
         return f"about {own_steps:,} at each site for {steps}, {each}"
 
     def _rate(self, plan: Plan) -> str:
-        own, (factor, power, _) = plan.job.learning_rate, self.run.scaling
+        own, (factor, power, _, beta2_power) = plan.job.learning_rate, self.run.scaling
+        if factor == 1 and beta2_power < 1 and plan.job.optimizer == "adam":
+            beta2 = scaled_beta2(0.95, beta2_power)
+            return f"as in the config. A low beta2 of Adam is raised: 0.95 would become {beta2:.3g}"
         if factor == power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"

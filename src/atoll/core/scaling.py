@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 FINE_TUNE, NEW_MODEL, UNCHECKED, REWARDS = "fine_tune", "new_model", "unchecked", "rewards"
@@ -19,6 +20,8 @@ OUTER_MOMENTUM = 0.3
 MOST_SITES_WITHOUT_MOMENTUM = 2
 """Momentum lengthens every merge, also if the rate is already as high as the model tolerates. Two
 sites need no help, because their factor is at most 2 (docs/decisions/recipe.md)."""
+HIGHEST_BETA2 = 0.995
+"""In bf16, a slower decay of Adam's state would be rounded away."""
 
 
 class Scaling(NamedTuple):
@@ -29,6 +32,7 @@ class Scaling(NamedTuple):
     """Adam's beta1 is raised to this power."""
     rate_limit: float = NO_LIMIT
     """Its schedule's rate counts as at most this (`syncer/loops.py`)."""
+    beta2_power: float = 1.0
 
 
 def outer_momentum(num_sites: int) -> float:
@@ -39,3 +43,8 @@ def outer_momentum(num_sites: int) -> float:
 def scaled_rate(rate: float, factor: float, ceiling: float) -> float:
     """The rate of a step. The factor may lower any rate, but lifts none above the ceiling."""
     return min(rate * factor, max(rate, ceiling))
+
+
+def scaled_beta2(beta2: float, power: float) -> float:
+    """Adam's beta2 for a step. One that is high already stays."""
+    return max(beta2, min(HIGHEST_BETA2, math.pow(beta2, power)))

@@ -181,13 +181,13 @@ class ProtocolSettings:
         overlap = 0 if self.tau == "auto" else self.tau
         return min(self.H, max(self.H // 4, _fewest_first_steps(self.P), overlap + 1))
 
-    def rounds_within(self, num_steps: int) -> int:
+    def rounds_within(self, num_steps: int, paced_steps: int = 0) -> int:
         """How many rounds a fragment gets in the first `num_steps` steps of a run, rounded up."""
         version = 0
         while num_steps > 0 and version < self.growing_rounds:
-            num_steps -= self.period_steps(version)
+            num_steps -= self.period_steps(version, paced_steps)
             version += 1
-        return version + math.ceil(max(0, num_steps) / self.H)
+        return version + math.ceil(max(0, num_steps) / max(self.H, paced_steps))
 
     def installs_at_a_boundary(self, tau: int) -> int:
         """How many fragments may be installed between two steps: as many as arrive in tau steps.

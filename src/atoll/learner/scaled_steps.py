@@ -3,7 +3,7 @@
 A fine-tune's sites multiply their learning rate by the run's factor (`core/syncer/scaling.py`).
 They also shorten Adam's momentum, so that it spans the same share of the run as on one machine:
 with four sites and whole batches, a beta1 of 0.9 becomes 0.9 ** 4 = 0.66. And an optimizer that has
-lost its state warms up again.
+lost its state warms up again. A new model's sites only lengthen Adam's second moment.
 
 **The ceiling.** A rate that is already high can't be multiplied: MiniLM stops learning at 1.7e-3.
 Adam changes every weight by about the rate, so a layer's output changes with the rate times its
@@ -39,6 +39,7 @@ from atoll.core.scaling import (
     REWARDS,
     UNCHECKED,
     Scaling,
+    scaled_beta2,
     scaled_rate,
 )
 from atoll.tensors.layout import Layout
@@ -56,7 +57,7 @@ ADAPTER_TIMES = 10
 
 def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: Plan | None) -> str:
     """What to tell the syncer, which chooses the merge rule, and what to scale."""
-    names = [getattr(optimizer, "inner_name", type(optimizer).__name__) for optimizer in optimizers]
+    names = list(map(_name_of, optimizers))
     if start == "new":
         has_muon = any("Muon" in name for name in names)  # it leaves some tensors to others
         return NEW_GAME if len(names) > 1 and not has_muon else NEW_MODEL
@@ -66,6 +67,10 @@ def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: Plan |
         return FINE_TUNE
     others = [name for name in names if name != "Muon"]
     return FINE_TUNE if len(others) == 1 and CHECKED.fullmatch(others[0]) else UNCHECKED
+
+
+def _name_of(optimizer: Optimizer) -> str:
+    return getattr(optimizer, "inner_name", type(optimizer).__name__)
 
 
 def rate_ceiling(layout: Layout) -> float:
@@ -128,6 +133,7 @@ class ScaledSteps:
         self._own_settings: list[tuple[dict[str, Any], str, Any]] = []
         """Each group, key and value that has to be put back."""
         self._warm_steps = REWARM_STEPS
+        self._is_checked = bool(CHECKED.fullmatch(_name_of(optimizer)))
 
     def hook(self) -> list[RemovableHandle]:
         """Begin to scale. Removing the hooks ends that."""
@@ -168,11 +174,11 @@ class ScaledSteps:
 
     def _scale(self) -> None:
         self._put_back()  # in case the last step raised
-        factor, power, limit = self._scaling()
+        factor, power, limit, beta2_power = self._scaling()
         warmth = self._warm_steps / REWARM_STEPS
         if limit < NO_LIMIT and rate_of(self._optimizer) > limit:
             warmth *= limit / rate_of(self._optimizer)
-        if factor == power == warmth == 1:
+        if factor == power == beta2_power == warmth == 1:
             return
         for group in self._optimizer.param_groups:
             if group.get("lr") is not None:
@@ -181,6 +187,9 @@ class ScaledSteps:
             if "betas" in group and power > 1:
                 beta1, *others = group["betas"]
                 self._change(group, "betas", (beta1**power, *others))
+            if "betas" in group and beta2_power < 1 and self._is_checked:
+                beta1, beta2 = group["betas"]
+                self._change(group, "betas", (beta1, scaled_beta2(beta2, beta2_power)))
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
         self._own_settings.append((group, key, group[key]))

@@ -51,7 +51,7 @@ _COUNTS = (
     "step epoch first_row merged merged_cut budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog period lease_items step_size steps_ahead origins done_step "
     "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped "
-    "tokens_before rows first_rows sample stream_row added_at"
+    "tokens_before rows first_rows sample stream_row added_at num_sites rounds"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
@@ -63,7 +63,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
     **dict.fromkeys(("guesses", "files", "advice"), _text(LONGEST_REMARK)),
-    **dict.fromkeys(("done", "step_share", "start", "stop"), _from(0, 1)),
+    **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _from(0, 1)),
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),

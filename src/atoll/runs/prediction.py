@@ -15,12 +15,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from statistics import fmean
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
 from atoll.core.marks import division_of
 from atoll.core.pace import Pace
+from atoll.core.quality import LAST_ROUND, Extent
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
@@ -139,6 +141,11 @@ class Setup:
             raise SettingsError(f"two sites have the same name ({', '.join(names)}): rename one")
         if self.tokens and self.steps:
             raise SettingsError("tokens and steps are both set: use only one of them")
+
+    @property
+    def all_tokens(self) -> int:
+        """The length, unless that is given in steps."""
+        return self.tokens or TOKENS_PER_PARAM * self.params
 
 
 def setup_from(plain: Mapping[str, Any]) -> Setup:
@@ -477,12 +484,24 @@ class Prediction:
         """How long the run takes."""
         return self.played_s / self.goodput / HOUR_S
 
+    def _rounds_within(self, num_steps: int) -> int:
+        return ProtocolSettings(P=self.P, H=self.H, first_H=self.first_H).rounds_within(num_steps)
+
     @property
     def _traffic_factor(self) -> float:
         """How many times as many rounds the run has, because the first are shorter."""
         num_steps = math.ceil(self.hours * HOUR_S / self.step_s)
-        protocol = ProtocolSettings(P=self.P, H=self.H, first_H=self.first_H)
-        return protocol.rounds_within(num_steps) / math.ceil(num_steps / self.H)
+        return self._rounds_within(num_steps) / math.ceil(num_steps / self.H)
+
+    @property
+    def extent(self) -> Extent:
+        """The steps of an average site, and the rounds, which follow the fastest."""
+        setup, sites = self.setup, self.setup.sites
+        tokens = setup.steps * max(site.step_tokens for site in sites) or setup.all_tokens
+        training_s = tokens / sum(site.tokens_s for site in sites)
+        steps = round(fmean(training_s / site.step_s for site in sites))
+        rounds = self._rounds_within(round(training_s / self.step_s)) + LAST_ROUND
+        return Extent(not setup.pretrained, len(sites), steps, rounds)
 
     def hourly(self) -> dict[str, float]:
         """The hourly cost once H has grown, by category."""
@@ -575,7 +594,6 @@ def _at_its_shortest(setup: Setup) -> Prediction:
 def job_of(setup: Setup) -> TrainingJob:
     """What the simulator needs to know."""
     run, syncer = _at_its_shortest(setup), setup.syncer
-    tokens = setup.tokens or TOKENS_PER_PARAM * setup.params
     # The syncer writes to a bucket once, however many sites read from it.
     up_mbit_s = syncer.up_mbit_s * (len(setup.sites) if setup.bucket else 1)
     return TrainingJob(
@@ -583,7 +601,7 @@ def job_of(setup: Setup) -> TrainingJob:
         tuple(_island_of(site, run) for site in setup.sites),
         {site.name: site.step_tokens for site in setup.sites},
         steps=setup.steps,
-        tokens=0 if setup.steps else min(tokens, LARGEST_BUDGET),
+        tokens=0 if setup.steps else min(setup.all_tokens, LARGEST_BUDGET),
         is_new=not setup.pretrained,
         dtype=setup.dtype,
         merging_s=run.merging_s,

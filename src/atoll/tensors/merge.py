@@ -4,24 +4,26 @@
     the round has closed          `products`      how the contributions agree; see `trust.py`
     trust has given coefficients  `MergedWork`    the merge rule, then the outer step
 
-The rules are these. Embeddings always get the mean.
+The rules are these.
 
 * `mean`: the sum of the contributions, each times its coefficient.
-* `lifted`: the mean, with each matrix made about equally strong in all directions (`isotropic.py`),
-  but no longer than the contributions are on average.
+* `lifted`: the mean, with each matrix and embedding made about equally strong in all directions
+  (`isotropic.py`), but no longer than the contributions are on average.
 * `rda`, the paper's radial-directional average: for each tensor, the mean of the contributions'
   lengths, in the mean of their directions. Two orthogonal changes of length 1 give length 1, where
   the mean has 0.71. So the outer learning rate doesn't depend on the number of learners.
+  Embeddings get the mean.
 * `isotropic`: what `lifted` has replaced. Runs that Atoll 0.4 began may still have it.
 
-If a matrix is split over several fragments, each part is treated as a separate matrix.
+If a tensor is split over several groups of tiles, each part is treated as a separate one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import fsum, inf, sqrt
 from typing import NamedTuple
 
@@ -29,8 +31,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from atoll.core.arithmetic import ceil_div
 from atoll.tensors.codecs import LARGEST_CODE, chunk_bounds
-from atoll.tensors.isotropic import Map, isotropic, lifted
+from atoll.tensors.isotropic import BLOCK_ROWS, isotropic, lifted
 from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
@@ -43,6 +46,9 @@ STRIP_NUMEL = 1 << 16
 FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
 """Larger increments are refused. Nobody adds them to the values here, where that could overflow."""
+
+Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
+"""`map`, or something like it that uses several threads."""
 
 
 class MergeError(ValueError):
@@ -125,7 +131,7 @@ class MergedWork:
         rule: Rule,
         tiles: Sequence[Tile],
         works: Sequence[Work],
-        map_strips: Map = map,
+        map_blocks: Map = map,
     ):
         self._kernels, self._tiles = kernels, tiles
         self._works = [work for work in works if work.coefficient]
@@ -141,8 +147,9 @@ class MergedWork:
             pieces = [piece for piece in self._spans if piece.kind != "embedding"]
             self._factors = {piece: self._radial(piece) for piece in pieces}
         elif rule != "mean":
-            matrices = [piece for piece in self._spans if piece.kind == "matrix"]
-            self._whole = self._levelled(matrices, rule, map_strips) if matrices else []
+            kinds = ("matrix", "embedding") if rule == "lifted" else ("matrix",)
+            matrices = [piece for piece in self._spans if piece.kind in kinds]
+            self._whole = self._levelled(matrices, rule, map_blocks) if matrices else []
 
     def step_(self, index: int, owed: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
         """Update `owed` for the tile with this index, and return its increment. Raises MergeError,
@@ -204,29 +211,46 @@ class MergedWork:
         pairs = zip(self._works, factors, strict=True)
         return [work.coefficient if work.is_guest else factor * stretch for work, factor in pairs]
 
-    def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_strips: Map) -> list[TileFile]:
+    def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_blocks: Map) -> list[TileFile]:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
         for index, mean in enumerate(means):
             self._kernels.add_(mean, self._terms(index))
         if not all(file.is_finite() for file in files):
             return files  # `step_` refuses them
-        levelled = lifted if rule == "lifted" else isotropic
         for piece in matrices:
             parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
-            whole, num_rows = torch.cat(parts), piece.row_stop - piece.row_start
-            columns = piece.stacked_columns  # each matrix in a stack of experts is done separately
-            stack_shape = (num_rows, -1, columns) if columns else (1, num_rows, -1)
-            for matrix in whole.view(stack_shape):
-                # With values close to underflow, `eigh` may not converge. Then keep the mean.
-                with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
-                    matrix.copy_(levelled(matrix, map_strips))
+            whole = torch.cat(parts)
             if rule == "lifted":
+                blocks = [block for each in _matrices_in(whole, piece) for block in _blocks(each)]
+                list(map_blocks(partial(_level_, lifted), blocks))
                 self._shorten_(whole, piece)
+            else:
+                list(map_blocks(partial(_level_, isotropic), _matrices_in(whole, piece)))
             results = torch.split(whole, [len(part) for part in parts])
             for part, result in zip(parts, results, strict=True):
                 part.copy_(result)
         return files
+
+
+def _matrices_in(values: Tensor, piece: Piece) -> Sequence[Tensor]:
+    """Views of a piece's rows as a matrix, or as one for each expert in a stack."""
+    num_rows, rest = divmod(len(values), piece.row_numel)
+    if rest:  # a row of this embedding is larger than a tile
+        return []
+    columns = piece.stacked_columns
+    return values.view((num_rows, -1, columns) if columns else (1, num_rows, -1)).unbind()
+
+
+def _blocks(matrix: Tensor) -> Sequence[Tensor]:
+    return matrix.tensor_split(ceil_div(len(matrix), BLOCK_ROWS))
+
+
+def _level_(levelled: Callable[[Tensor], Tensor], matrix: Tensor) -> Tensor:
+    # With values close to underflow, `eigh` may not converge. Then keep the mean.
+    with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
+        matrix.copy_(levelled(matrix))
+    return matrix
 
 
 def merged_buffers(old: Tensor, terms: Sequence[Term]) -> TileFile:

@@ -161,20 +161,16 @@ def test_unlike_data_is_scaled_by_the_weight_of_its_steps(
 
 
 @pytest.mark.parametrize(
-    ("budget", "is_short"),
-    [
-        ({"budget_tokens": 0, "budget_steps": 40}, True),
-        ({"budget_tokens": 4000}, True),
-        ({"budget_tokens": 0, "budget_steps": 100}, False),
-    ],
+    ("kind", "accumulation", "power"), [(NEW_MODEL, 8, 0.25), (NEW_MODEL, 1, 1), (FINE_TUNE, 8, 1)]
 )
-def test_run_that_is_too_short_for_its_sites_says_so(
-    budget: dict[str, int], is_short: bool
-) -> None:
-    run, _ = started(1, 1, 1, 1, **budget)
-    said = "too short for 4 sites: each gets about 10 steps"
-    assert (said in run.go(9).syncer.status()["remark"]) == is_short
-    assert (said in run["a"].core.state.warning) == is_short
+def test_new_models_beta2_follows_its_batch(kind: str, accumulation: int, power: float) -> None:
+    run, loops = started(1, 1, 1, 1, budget_tokens=0)
+    loops.kinds = dict.fromkeys("abcd", kind)
+    job = Job(Data(1, digest="same"), accumulation, steps=1000, optimizer="adam")
+    loops.plans = dict.fromkeys("abcd", Plan.of(job, num_sites=4))
+    run.until(lambda: run["a"].step > 0)
+    assert run["a"].core.state.run.scaling.beta2_power == power
+    assert ("0.95 would become 0.987" in "".join(run.syncer.status()["changes"])) == (power < 1)
 
 
 @pytest.mark.parametrize("fixed", [1.0, 1.05, 4.0])

@@ -62,7 +62,6 @@ def news_for(
         if fragment.version >= 0 and (fragment.changed > heard or fragment.number in again)
     ]
     warning = member.warning or link_warnings(state.pace).get(member.name, "")
-    warning = warning or loops.warning_for(state, member.name)
     return msg.News(
         epoch=state.epoch,
         number=state.number,
@@ -75,7 +74,7 @@ def news_for(
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(fragments),
         fates=fates,
-        warning=warning or scaling.too_short(state, settings, run),
+        warning=warning or loops.warning_for(state, member.name),
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.pace.too_slow,
         coding=state.pace.up_coding(member.name),
@@ -123,6 +122,7 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
         leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),
         adds_up=state.length.adds_up and not run.budget,
+        extent=state.extent,
     )
 
 

@@ -24,19 +24,19 @@ With unlike data, M is 1 over the weight of a counted step (`shares.py`). That i
 sites. Guests use the factor too, but don't change it.
 
 Only fine-tunes are scaled, and only with optimizers for which that has been measured. A new model
-has its merges lifted instead (docs/decisions/recipe.md).
+has its merges lifted instead. Its sites only raise Adam's beta2 to the power 1/b, so that Adam
+remembers as many rows as on one machine (docs/decisions/recipe.md).
 """
 
 from __future__ import annotations
 
 import math
 
-from atoll.core.arithmetic import total
 from atoll.core.job import MARKED
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import loops, shares
+from atoll.core.syncer import extent, loops, shares
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
@@ -46,8 +46,6 @@ MOST_SITES = 8
 NOTICEABLE = 1.1
 """The factor only changes by this ratio or more. Step times jitter, and sites log each change."""
 EVERY_S = 1.0
-FEWEST_STEPS = 12
-"""With fewer steps for each site, a fragment gets at most two rounds."""
 
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
@@ -55,6 +53,7 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     state.scaled_s = state.now_s
     if state.phase not in (INITIAL, TRAINING):
         return
+    state.extent = extent.expected(state, settings, run)
     was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state, run)
     if state.is_scaled != was_scaled:
         out.notify(state.roster.members)
@@ -78,7 +77,8 @@ def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
         is_sgd = member.plan is not None and member.plan.job.optimizer == "sgd"
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
-    return Scaling(factor, power, loops.rate_limit(state, member))
+    beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
+    return Scaling(factor, power, loops.rate_limit(state, member), beta2_power)
 
 
 def _division(state: SyncerState, member: Member) -> float:
@@ -100,7 +100,7 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
 
 def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
-    if state.first_training in ("", NEW_MODEL) or state.is_new_model:
+    if not state.first_training or state.trains_new_model:
         return False
     rules = {member.plan.assignment.batch for member in state.trusted() if member.plan}
     if rules.isdisjoint(MARKED) and not state.length.kind(run).divides_work:
@@ -127,22 +127,3 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
     speeds += [usual] * len(starting)
     whole = math.fsum(speeds)
     return 1 / math.fsum((speed / whole) ** 2 for speed in speeds) if speeds else 1.0
-
-
-def too_short(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """A warning if the run is too short for its number of sites."""
-    num_sites, length = settings.M, state.length.limit(run)
-    sizes = [state.length.size_of(site.step_size) for site in state.sites.values()] or [1]
-    step_size = state.usual_step.tokens if run.unit == "tokens" else total(sizes) / len(sizes)
-    if num_sites == 1 or not (length and step_size):
-        return ""
-    steps_each = math.ceil(length / step_size / num_sites)
-    if steps_each >= FEWEST_STEPS:
-        return ""
-    plans = state.length.plans.values()
-    if len(plans) < num_sites and any(plan.job.epochs for plan in plans):
-        return ""  # the run may grow with the other sites' data
-    return (
-        f"this run is too short for {num_sites} sites: each gets about {steps_each} steps, so "
-        "it will hardly be faster than one machine. Use fewer sites, or more steps"
-    )

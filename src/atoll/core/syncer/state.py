@@ -37,8 +37,9 @@ from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
 from atoll.core.pace import Pace
 from atoll.core.plans import Plan, difference
+from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.reasons import ENDED, Reason
-from atoll.core.scaling import OUTER_MOMENTUM, outer_momentum
+from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM, outer_momentum
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.contributions import (
     UsualStep,
@@ -371,6 +372,13 @@ class SyncerState:
     rate_factor: float = 1.0
     scaled_s: float = 0.0
     """When the factor was last worked out."""
+    extent: Extent = UNKNOWN
+    """What the run was then expected to have (`extent.py`)."""
+
+    @property
+    def trains_new_model(self) -> bool:
+        """By the merge rule, or by the first site, which is known sooner."""
+        return self.is_new_model or self.first_training == NEW_MODEL
 
     def worth_of(self, member: Member, run: RunSettings) -> float:
         """How much a learner's step counts in a length of steps."""

@@ -10,7 +10,7 @@ from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import check, ending, loops, pacing, progress, scaling, shares, stalls
+from atoll.core.syncer import check, ending, extent, loops, pacing, progress, shares, stalls
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.news import progress_for
@@ -66,6 +66,8 @@ class CoreStatus(TypedDict, total=False):
     """What Atoll changes in the sites' training (`core/changes.py`)."""
     findings: list[str]
     """What the models have received (`check.py`)."""
+    outlook: str
+    """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     failure: str
     """Why the run's model isn't what the user has asked for. Only final once the run has ended."""
     late_loops: list[str]
@@ -87,7 +89,6 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         pause
         or _away(state)
         or state.disagreement()
-        or scaling.too_short(state, settings, run)
         or _too_few(state, settings, run)
         or _downloading(state)
         or bad_fit
@@ -134,6 +135,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": check.findings(state),
+        "outlook": extent.summary(state, run) if state.phase == ENDED else "",
         "failure": state.why if has_stalled else loops.dropped_work(state, run),
         "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),

@@ -1,0 +1,102 @@
+"""What to expect of a short run's model, by our studies with small models (docs/results.md).
+
+A run needs enough steps at each site, and enough rounds. A trial is *good* if its worst fine-tune
+kept 90% of one machine's gain, or its worst new model ended within 5% of data-parallel training's
+loss. A run is told nothing if it has the steps and the rounds of a good trial with as many sites.
+Otherwise it gets the figures of the nearest trial that wasn't good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import log
+from typing import NamedTuple
+
+LEAST_GAIN, MOST_ABOVE = 90, 5
+LAST_ROUND = 1
+"""A run ends with one more round than its steps would have."""
+NEARLY = 0.8
+"""A run's rounds vary by a fifth with the timing of its steps."""
+
+
+class Extent(NamedTuple):
+    """How much a run trains and merges."""
+
+    is_new_model: bool = False
+    num_sites: int = 0
+    steps: int = 0
+    """Of one site."""
+    rounds: int = 0
+
+    def has_steps_of(self, other: Extent) -> bool:
+        return self.steps >= NEARLY * other.steps
+
+    def covers(self, other: Extent) -> bool:
+        return self.has_steps_of(other) and self.rounds >= NEARLY * other.rounds
+
+    def distance_to(self, other: Extent) -> float:
+        pairs = (self.steps, other.steps), (self.rounds, other.rounds)
+        return sum(abs(log(max(1, own) / others)) for own, others in pairs)
+
+
+UNKNOWN = Extent()
+
+
+class Trial(NamedTuple):
+    """A study's runs of one extent."""
+
+    extent: Extent
+    low: int
+    high: int
+    """In percent: of one machine's gain, or for a new model above data-parallel training's loss."""
+
+    @property
+    def is_good(self) -> bool:
+        return self.high <= MOST_ABOVE if self.extent.is_new_model else self.low >= LEAST_GAIN
+
+    def __str__(self) -> str:
+        is_new_model, num_sites, steps, rounds = self.extent
+        span = f"{self.low} to {self.high}%" if self.low != self.high else f"{self.low}%"
+        found = f"our small fine-tunes kept {span} of one machine's gain"
+        if is_new_model:
+            found = f"our small new models ended {span} above one machine's loss"
+        return f"With {steps:,} steps and {rounds:,} merges at each of {num_sites} sites, {found}"
+
+
+TRIALS = (
+    Trial(Extent(False, 4, 30, 6), 33, 97),
+    Trial(Extent(False, 4, 60, 11), 81, 104),
+    Trial(Extent(False, 4, 120, 19), 86, 105),
+)
+"""From `python studies/trials.py`."""
+
+
+def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
+    """What to expect, and what would help. Empty if the run is long enough, or unknown."""
+    trials = _comparable(run, trials)
+    bad = [trial for trial in trials if not trial.is_good]
+    good = [
+        trial.extent
+        for trial in trials
+        if trial.is_good and not any(other.extent.covers(trial.extent) for other in bad)
+    ]
+    if not trials or any(map(run.covers, good)):
+        return ""
+    nearest = min(bad or trials, key=lambda trial: run.distance_to(trial.extent))
+    if any(map(run.has_steps_of, good)):
+        fix = "More steps would help, or faster links and more cores for the syncer"
+        return f"this run's sites merge seldom. {nearest}. {fix}"
+    goal = f"within {MOST_ABOVE}%" if run.is_new_model else f"above {LEAST_GAIN}%"
+    enough = f". With {min(good).steps:,} steps, they stayed {goal}" if good and bad else ""
+    fix = "More steps or fewer sites would help"
+    return f"this run is short for {run.num_sites} sites. {nearest}{enough}. {fix}"
+
+
+def _comparable(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
+    """Those with the run's number of sites, or else with the next higher one, or the highest."""
+    alike = [trial for trial in trials if trial.extent.is_new_model == run.is_new_model]
+    numbers = {trial.extent.num_sites for trial in alike}
+    if run.num_sites < 2 or not numbers:
+        return []
+    chosen = min((each for each in numbers if each >= run.num_sites), default=max(numbers))
+    return [trial for trial in alike if trial.extent.num_sites == chosen]

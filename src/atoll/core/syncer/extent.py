@@ -1,0 +1,55 @@
+"""How many steps and rounds a run will have, or has had. `core/quality.py` says what to expect.
+
+A run that goes on from a checkpoint or from an earlier run is judged as a whole, as if the part
+before had been like its own.
+"""
+
+from __future__ import annotations
+
+import math
+
+from atoll.core.arithmetic import total
+from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, outlook
+from atoll.core.scaling import FINE_TUNE, NEW_MODEL, UNCHECKED
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.state import SyncerState
+
+
+def expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Extent:
+    """With equal sites, and rounds as long as they are now."""
+    length, num_sites = state.length, max(settings.M, len(state.trusted()))
+    worths = [length.worth_of(name, plan, run) for name, plan in length.plans.items()]
+    worth = math.fsum(worths) / max(1, len(worths))
+    if run.unit == "tokens":
+        worth = state.usual_step.tokens
+    may_grow = len(worths) < settings.M and any(plan.job.epochs for plan in length.plans.values())
+    if not worth or may_grow:  # with the other sites' data
+        return UNKNOWN
+    steps = round((length.skipped(run) + length.total(run)) / worth / num_sites)
+    paced_steps = 0 if state.pace.is_awaiting else state.pace.steps
+    return _extent(state, num_sites, steps, settings.rounds_within(steps, paced_steps) + LAST_ROUND)
+
+
+def summary(state: SyncerState, run: RunSettings) -> str:
+    """What to expect of an ended run's model. Empty if the run was long enough."""
+    found = _so_far(state, run)
+    text = outlook(found)
+    return text and f"each site took {found.steps:,} steps, with {found.rounds:,} merges: {text}"
+
+
+def _so_far(state: SyncerState, run: RunSettings) -> Extent:
+    """By the work that is in the model."""
+    steps = [site.steps for site in state.sites.values() if site.steps]
+    if not (steps and state.spent):
+        return UNKNOWN
+    whole = 1 + state.length.skipped(run) / state.spent
+    rounds = total(fragment.version for fragment in state.fragments) / len(state.fragments)
+    each = math.fsum(steps) / len(steps)
+    return _extent(state, len(steps), round(whole * each), round(whole * rounds))
+
+
+def _extent(state: SyncerState, num_sites: int, steps: int, rounds: int) -> Extent:
+    """Nothing has been measured for reinforcement learning or GANs."""
+    if state.first_training not in (FINE_TUNE, UNCHECKED, NEW_MODEL):
+        return UNKNOWN
+    return Extent(state.trains_new_model, num_sites, steps, rounds)

@@ -1,0 +1,48 @@
+"""The figures that a short run is told, from the stored runs of two studies.
+
+    python studies/trials.py    # prints TRIALS for src/atoll/core/quality.py
+
+It takes the runs with Atoll's default recipe, equal sites, AdamW and no failures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from atoll.core.quality import Extent, Trial
+from recipe import study as pre_training
+from recipe.cases import trial_cases
+from same_config import study as fine_tuning
+from same_config.tasks import EncoderWithSgd
+
+
+def measured() -> Iterator[tuple[bool, dict[str, float], float]]:
+    """Whether the model was new, a run's figures, and its result in percent."""
+    for run in (*fine_tuning.lengths(), *fine_tuning.sites()):
+        if run.method == "default" and run.kind is not EncoderWithSgd:
+            for seed, figures in run.stored().items():
+                yield False, figures | {"sites": run.num_sites}, 100 * run.share(seed)
+    for case in trial_cases():
+        for seed, figures in pre_training.RUNS.stored(case.name, "default").items():
+            above = figures["score"] / pre_training.goal_of(case, seed) - 1
+            yield True, figures | {"sites": case.num_sites}, 100 * above
+
+
+def trials() -> tuple[Trial, ...]:
+    """Runs count as one trial if their rounds differ by less than a fifth."""
+    results: dict[Extent, list[int]] = {}
+    for is_new, figures, percent in measured():
+        sizes = (round(figures[key]) for key in ("sites", "site_steps", "rounds"))
+        extent = Extent(is_new, *sizes)
+        same = (
+            known
+            for known in results
+            if known[:2] == extent[:2] and known.covers(extent) and extent.covers(known)
+        )
+        results.setdefault(next(same, extent), []).append(round(percent))
+    return tuple(Trial(extent, min(each), max(each)) for extent, each in sorted(results.items()))
+
+
+if __name__ == "__main__":
+    for extent, low, high in trials():
+        print(f"    Trial(Extent{tuple(extent)}, {low}, {high}),")
