@@ -9,7 +9,7 @@ Otherwise it gets the figures of the nearest trial that wasn't good.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import log
+from math import fsum, log
 from typing import NamedTuple
 
 LEAST_GAIN, MOST_ABOVE = 90, 5
@@ -36,7 +36,7 @@ class Extent(NamedTuple):
 
     def distance_to(self, other: Extent) -> float:
         pairs = (self.steps, other.steps), (self.rounds, other.rounds)
-        return sum(abs(log(max(1, own) / others)) for own, others in pairs)
+        return fsum(abs(log(max(1, own) / others)) for own, others in pairs)
 
 
 UNKNOWN = Extent()
@@ -95,7 +95,7 @@ def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
 def _comparable(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
     """Those with the run's number of sites, or else with the next higher one, or the highest."""
     alike = [trial for trial in trials if trial.extent.is_new_model == run.is_new_model]
-    numbers = {trial.extent.num_sites for trial in alike}
+    numbers = [trial.extent.num_sites for trial in alike]
     if run.num_sites < 2 or not numbers:
         return []
     chosen = min((each for each in numbers if each >= run.num_sites), default=max(numbers))
