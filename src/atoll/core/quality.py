@@ -64,9 +64,14 @@ class Trial(NamedTuple):
 
 
 TRIALS = (
+    Trial(Extent(False, 2, 15, 3), 35, 44),
+    Trial(Extent(False, 2, 30, 6), 63, 125),
+    Trial(Extent(False, 2, 60, 11), 94, 108),
+    Trial(Extent(False, 2, 120, 18), 98, 106),
     Trial(Extent(False, 4, 30, 6), 33, 97),
     Trial(Extent(False, 4, 60, 11), 81, 104),
     Trial(Extent(False, 4, 120, 19), 86, 105),
+    Trial(Extent(False, 4, 500, 50), 94, 97),
 )
 """From `python studies/trials.py`."""
 
