@@ -107,7 +107,7 @@ def thin_link(site: SimulatedSite, task: Task, round_s: float) -> SimulatedSite:
 
 
 def _num_trained(model: nn.Module) -> int:
-    return sum(each.numel() for each in model.parameters() if each.requires_grad)
+    return sum(tensor.numel() for tensor in model.parameters() if tensor.requires_grad)
 
 
 @contextmanager

@@ -40,7 +40,7 @@ def trials() -> tuple[Trial, ...]:
             if known[:2] == extent[:2] and known.covers(extent) and extent.covers(known)
         )
         results.setdefault(next(same, extent), []).append(round(percent))
-    return tuple(Trial(extent, min(each), max(each)) for extent, each in sorted(results.items()))
+    return tuple(Trial(extent, min(runs), max(runs)) for extent, runs in sorted(results.items()))
 
 
 if __name__ == "__main__":

@@ -221,12 +221,13 @@ class MergedWork:
         for piece in matrices:
             parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
             whole = torch.cat(parts)
+            stack = _matrices_in(whole, piece)
             if rule == "lifted":
-                blocks = [block for each in _matrices_in(whole, piece) for block in _blocks(each)]
+                blocks = [block for matrix in stack for block in _blocks(matrix)]
                 list(map_blocks(partial(_level_, lifted), blocks))
                 self._shorten_(whole, piece)
             else:
-                list(map_blocks(partial(_level_, isotropic), _matrices_in(whole, piece)))
+                list(map_blocks(partial(_level_, isotropic), stack))
             results = torch.split(whole, [len(part) for part in parts])
             for part, result in zip(parts, results, strict=True):
                 part.copy_(result)

@@ -44,8 +44,8 @@ def _so_far(state: SyncerState, run: RunSettings) -> Extent:
         return UNKNOWN
     whole = 1 + state.length.skipped(run) / state.spent
     rounds = total(fragment.version for fragment in state.fragments) / len(state.fragments)
-    each = math.fsum(steps) / len(steps)
-    return _extent(state, len(steps), round(whole * each), round(whole * rounds))
+    site_steps = math.fsum(steps) / len(steps)
+    return _extent(state, len(steps), round(whole * site_steps), round(whole * rounds))
 
 
 def _extent(state: SyncerState, num_sites: int, steps: int, rounds: int) -> Extent:

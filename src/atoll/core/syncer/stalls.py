@@ -33,6 +33,8 @@ MOST_SKIPPED = 30
 NOTHING_COUNTS = "no site's training was reaching the model"
 """Why such a run has ended."""
 IF_NORMAL = "If that is normal, raise {} under [run]"
+WHOLE_LIMIT, HALF_LIMIT = 1.0, 0.5
+"""A site is stopped at the whole of a limit. Half of it only serves `is_hopeless`."""
 
 
 def note_report(
@@ -58,7 +60,7 @@ def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether merges wait for something that has a deadline of its own."""
     if pacing.is_paused(state) or state.held_since_s != NEVER:
         return True
-    pausing = (each.said.busy or not each.step or each.state == AWAY for each in state.trusted())
+    pausing = (site.said.busy or not site.step or site.state == AWAY for site in state.trusted())
     return settings.quorum > 1 and any(pausing)
 
 
@@ -67,7 +69,7 @@ def why_stalled(
     settings: ProtocolSettings,
     run: RunSettings,
     member: Member,
-    share: float = 1.0,
+    share: float = WHOLE_LIMIT,
 ) -> Reason | None:
     """Why to stop a trusted site, if one of its clocks has passed this share of its limit."""
     name, clocks = member.name, state.sites[member.name].clocks
@@ -91,7 +93,7 @@ def why_stalled(
     limit_s = run.patience_s + settings.H * missed_s + run.fragment_s
     if _is_merging(state, limit_s):  # so the rounds that the links need are of use
         limit_s += state.paced_steps * missed_s
-    elif share == 1 and not is_hopeless(state, settings, run):
+    elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run):
         return None  # no single site is to blame
     if steps_s and clocks.unmerged_s > share * limit_s:
         text = f"no work of {name} has been merged for {_minutes(clocks.unmerged_s)}"
@@ -101,8 +103,8 @@ def why_stalled(
 
 def _is_merging(state: SyncerState, within_s: float) -> bool:
     """Whether any trusted site's work has been merged lately."""
-    merged = (each for each in state.trusted() if each.merged_tokens and each.state != AWAY)
-    return any(state.sites[each.name].clocks.unmerged_s <= within_s for each in merged)
+    merged = (site for site in state.trusted() if site.merged_tokens and site.state != AWAY)
+    return any(state.sites[site.name].clocks.unmerged_s <= within_s for site in merged)
 
 
 def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
@@ -110,7 +112,7 @@ def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     reach their limits one after another, so half of a limit is enough here.
     """
     for member in state.trusted():
-        if member.state == AWAY or not why_stalled(state, settings, run, member, share=0.5):
+        if member.state == AWAY or not why_stalled(state, settings, run, member, HALF_LIMIT):
             return False
     return not state.has_trusted(state.expected_back(run.patience_s))
 

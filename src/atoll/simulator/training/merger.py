@@ -98,7 +98,9 @@ class Step:
     works: Sequence[Work]
 
     def merged_work(self, group: Sequence[Tile]) -> MergedWork:
-        works = [replace(e, tiles=[e.tiles[tile.number] for tile in group]) for e in self.works]
+        works = [
+            replace(work, tiles=[work.tiles[tile.number] for tile in group]) for work in self.works
+        ]
         return MergedWork(kernels, self.rule, group, works)
 
 
@@ -128,26 +130,29 @@ class FragmentMerger:
 
     def merge(self, state: FragmentState, contributions: Sequence[Displacement]) -> MergeResult:
         """The next version. Raises MergeError if it isn't finite."""
-        ordered = sorted(contributions, key=lambda each: each.name)
-        sent = [self._tiled(decode(e.codec, e.payload, self.fragment.numel)) for e in ordered]
+        ordered = sorted(contributions, key=lambda contribution: contribution.name)
+        numel, outer = self.fragment.numel, self.settings.outer.at(state.version + 1)
+        sent = [self._tiled(decode(part.codec, part.payload, numel)) for part in ordered]
+        claims, sums = [part.claim for part in ordered], self._sums(state, sent, outer)
+        verdict = judge(self._number, numel, claims, sums, self._history, outer)
+        merged = self._step(state, sent, verdict, [claim.is_guest for claim in claims])
+        return MergeResult(merged, verdict.outliers, verdict.cosines)
+
+    def _sums(
+        self, state: FragmentState, sent: Sequence[Sequence[Measured]], outer: OuterSettings
+    ) -> Sums:
+        """What the rules of trust need to know. They don't judge buffers."""
         judged = [tile.number for tile in self.tiles if not tile.is_buffer]
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
-            agreement += products(kernels, [each[tile].file for each in sent], None)
-        outer = self.settings.outer.at(state.version + 1)
-        last = fsum(fsum(each.squares) for each in state.last_step)
-        sums = Sums(
-            tuple(fsum(fsum(each[tile].squares) for tile in judged) for each in sent),
+            agreement += products(kernels, [work[tile].file for work in sent], None)
+        return Sums(
+            tuple(fsum(fsum(work[tile].squares) for tile in judged) for work in sent),
             tuple(map(tuple, agreement.tolist())),
-            tuple(max((peak(each[tile].file) for tile in judged), default=0.0) for each in sent),
+            tuple(max((peak(work[tile].file) for tile in judged), default=0.0) for work in sent),
             float(state.published.values[: self.fragment.first_buffer].double().square().sum()),
-            last / outer.lr**2,
+            fsum(fsum(increment.squares) for increment in state.last_step) / outer.lr**2,
         )
-        claims = [each.claim for each in ordered]
-        verdict = judge(self._number, self.fragment.numel, claims, sums, self._history, outer)
-        guests = [each.is_guest for each in claims]
-        merged = self._step(state, sent, verdict, guests)
-        return MergeResult(merged, verdict.outliers, verdict.cosines)
 
     def _tiled(self, flat: Tensor) -> list[Measured]:
         try:
@@ -165,11 +170,11 @@ class FragmentMerger:
     ) -> FragmentState:
         plan = self._plan_step(state, list(map(Work, sent, verdict.parameters, guests)))
         codec = codec_of(self._coding, self.settings.downlink_codec)
-        values, owed = state.published.values.clone(), tuple(each.clone() for each in state.owed)
+        values, owed = state.published.values.clone(), tuple(map(torch.clone, state.owed))
         step: list[Measured] = []
         for tiles in self._groups():
             if tiles[0].is_buffer:
-                files = [each[tiles[0].number].file for each in sent]
+                files = [work[tiles[0].number].file for work in sent]
                 terms = list(zip(files, verdict.buffers, strict=True))
                 step.append(Measured(merged_buffers(packed(tiles[0], values), terms), ()))
                 unpack_(tiles[0], step[-1].file.values(), values)
@@ -178,7 +183,8 @@ class FragmentMerger:
             for index, tile in enumerate(tiles):
                 step.append(merged.step_(index, owed[tile.number], plan.outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
-        digest = version_digest(state.published.digest, [tile_digest(e.file.body) for e in step])
+        digests = [tile_digest(increment.file.body) for increment in step]
+        digest = version_digest(state.published.digest, digests)
         return FragmentState(Published(state.version + 1, digest, values), owed, tuple(step))
 
     def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
@@ -201,7 +207,7 @@ class OwnMerger(FragmentMerger):
     def initial(self, theta: Tensor) -> FragmentState:
         self._exact = theta.clone()
         """The outer optimizer's values. The published ones only differ by what is owed."""
-        self._parameters = [nn.Parameter(self._view(self._exact, each)) for each in self._pieces]
+        self._parameters = [nn.Parameter(self._view(self._exact, piece)) for piece in self._pieces]
         if self._make_outer is not None and self._parameters:
             self._outer = self._make_outer(self._parameters)
         return super().initial(theta)
@@ -230,10 +236,8 @@ class OwnMerger(FragmentMerger):
     def _by_function(self, works: Sequence[Work]) -> Tensor:
         assert self._merge is not None
         works = [work for work in works if work.coefficient]
-        change, sent = (
-            torch.zeros(self.fragment.numel),
-            torch.zeros(len(works), self.fragment.numel),
-        )
+        change = torch.zeros(self.fragment.numel)
+        sent = torch.zeros(len(works), self.fragment.numel)
         for flat, work in zip(sent, works, strict=True):
             for tile in self.tiles:
                 unpack_(tile, work.tiles[tile.number].file.values(), flat)

@@ -32,6 +32,7 @@ from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 MERGE_S = 0.2
 MISCOUNT = 50
+"""How many times its rows a miscounting site claims."""
 STUCK_S = 3 * 3600.0
 """Longer than any deadline of the cores. A run without sites has none, and would wait for good."""
 TABLES: Mapping[str, Any] = {
@@ -119,7 +120,7 @@ def simulate(
     named = {_name_of(number): site for number, site in enumerate(described)}
     first = task.first_model(seed)
     run = _settings(task, described, settings or {}, is_own_step=bool(merge or outer))
-    numel = sum(each.numel() for each in first.parameters() if each.requires_grad)
+    numel = sum(tensor.numel() for tensor in first.parameters() if tensor.requires_grad)
     run = replace(run, protocol=run.protocol.for_model(numel))
     tensors = RunTensors(task, first, named, run)
     tensors.merge_with(merge, outer)
@@ -156,7 +157,7 @@ def _settings(
     for key in tables.keys() - KEYS:
         raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}")
     for name, kind in TABLES.items():
-        internal = {each.name for each in fields(kind)}  # an experiment may set these too
+        internal = {known.name for known in fields(kind)}  # an experiment may set these too
         refuse_unknown(kind, dict.fromkeys(tables.get(name, {}).keys() - internal), name)
     run: dict[str, Any] = {"run": "simulated", "layout": "layout"}
     if task.loop == "endless":
@@ -256,12 +257,11 @@ def _run_to_end(
 
 def _is_stuck(world: World, merged_s: float) -> bool:
     idle_s = world.clock.now_s - merged_s
-    if idle_s < STUCK_S:
+    if idle_s < STUCK_S:  # this is asked after every event
         return False
     step_s = max(node.island.step_s for node in world.learners.values())
-    return idle_s > STUCK_S + 2 * step_s * max(
-        world.settings.H, world.syncer.core.state.paced_steps
-    )
+    round_steps = max(world.settings.H, world.syncer.core.state.paced_steps)
+    return idle_s > STUCK_S + 2 * step_s * round_steps
 
 
 def _data_parallel_step_s(sites: Sequence[SimulatedSite], numel: int) -> float:

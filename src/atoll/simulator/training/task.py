@@ -125,9 +125,8 @@ class Task:
 
 def copy_of(model: nn.Module) -> nn.Module:
     """A copy that shares the frozen parameters."""
-    return copy.deepcopy(
-        model, {id(each): each for each in model.parameters() if not each.requires_grad}
-    )
+    frozen = {id(tensor): tensor for tensor in model.parameters() if not tensor.requires_grad}
+    return copy.deepcopy(model, frozen)
 
 
 class Loop:
@@ -136,9 +135,8 @@ class Loop:
     def __init__(self, task: Task, model: nn.Module, rows: Tensor) -> None:
         self._task, self._rows, self._unread = task, rows, rows[:0]
         self.model, self.optimizers = model, task.optimizers_of(model)
-        self._peaks = [
-            (group, group["lr"]) for each in self.optimizers for group in each.param_groups
-        ]
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        self._peaks = [(group, group["lr"]) for group in groups]
 
     def next_rows(self, num_rows: int) -> Tensor:
         if len(self._unread) < num_rows:

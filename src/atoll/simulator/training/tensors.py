@@ -216,10 +216,8 @@ class RunTensors(Payload):
         return super().initial(learner, fragment)
 
     def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-        period, state = (
-            self._run.protocol.period_steps(order.version - 1),
-            self.states[order.fragment],
-        )
+        period = self._run.protocol.period_steps(order.version - 1)
+        state = self.states[order.fragment]
         parts = [
             Displacement(
                 str(part.cut.id),
