@@ -102,7 +102,7 @@ def merged(deltas, weights, rule):
     if rule == "rda":  # radial-directional averaging: the mean length, in the mean direction
         return length * normalize(weights @ normalize(flat), dim=0).view(shape)
     if rule == "lifted" and mean.dim() == 2:
-        level = torch.cat([lifted(rows) for rows in mean.tensor_split(-(-len(mean) // 512))])
+        level = lifted(mean)
         return level * (length / level.norm()).clamp(max=1)
     return mean
 

@@ -1,6 +1,6 @@
 """The figures that a short run is told, from the stored runs of two studies.
 
-    python studies/trials.py    # prints TRIALS for src/atoll/core/quality.py
+    python studies/trials.py    # prints the tables of src/atoll/core/quality.py
 
 It takes the runs with Atoll's default recipe, equal sites, AdamW and no failures.
 """
@@ -8,10 +8,11 @@ It takes the runs with Atoll's default recipe, equal sites, AdamW and no failure
 from __future__ import annotations
 
 from collections.abc import Iterator
+from statistics import fmean
 
 from atoll.core.quality import Extent, Trial
 from recipe import study as pre_training
-from recipe.cases import trial_cases
+from recipe.cases import Case, round_trial_cases, trial_cases
 from same_config import study as fine_tuning
 from same_config.tasks import EncoderWithSgd
 
@@ -23,9 +24,20 @@ def measured() -> Iterator[tuple[bool, dict[str, float], float]]:
             for seed, figures in run.stored().items():
                 yield False, figures | {"sites": run.num_sites}, 100 * run.share(seed)
     for case in trial_cases():
-        for seed, figures in pre_training.RUNS.stored(case.name, "default").items():
-            above = figures["score"] / pre_training.goal_of(case, seed) - 1
-            yield True, figures | {"sites": case.num_sites}, 100 * above
+        for figures, percent in above_baseline(case):
+            yield True, figures | {"sites": case.num_sites}, percent
+
+
+def above_baseline(case: Case) -> Iterator[tuple[dict[str, float], float]]:
+    for seed, figures in pre_training.RUNS.stored(case.name, "default").items():
+        yield figures, 100 * (figures["score"] / pre_training.goal_of(case, seed) - 1)
+
+
+def round_trials() -> dict[int, float]:
+    return {
+        H: round(fmean(percent for _, percent in above_baseline(case)), 1)
+        for H, case in round_trial_cases().items()
+    }
 
 
 def trials() -> tuple[Trial, ...]:
@@ -44,5 +56,5 @@ def trials() -> tuple[Trial, ...]:
 
 
 if __name__ == "__main__":
-    for extent, low, high in trials():
-        print(f"    Trial(Extent{tuple(extent)}, {low}, {high}),")
+    rows = [f"    Trial(Extent{tuple(extent)}, {low}, {high})," for extent, low, high in trials()]
+    print("TRIALS = (", *rows, ")", f"ROUND_TRIALS = {round_trials()}", sep="\n")

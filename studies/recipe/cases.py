@@ -24,9 +24,9 @@ def equal(M: int, _task: atoll.Task) -> list[atoll.SimulatedSite]:
 EIGHT = partial(equal, 8)
 
 
-def with_thin_links(task: atoll.Task) -> list[atoll.SimulatedSite]:
+def with_thin_links(M: int, task: atoll.Task) -> list[atoll.SimulatedSite]:
     """A round in 2 bits takes about 100 of a site's steps."""
-    return [thin_link(SITE, task, round_s=160)] * 8
+    return [thin_link(SITE, task, round_s=160 * SITE.step_s / M)] * M
 
 
 def with_late_site(task: atoll.Task) -> list[atoll.SimulatedSite]:
@@ -94,7 +94,7 @@ def typical_cases() -> list[Case]:
     return [
         decoder(Decoder(), methods=("default", "paper")),
         *(at_sites(M, Decoder()) for M in (2, 4)),
-        decoder(Decoder(), "thin links", with_thin_links),
+        decoder(Decoder(), "thin links", partial(with_thin_links, 8)),
         decoder(Decoder(), "no accumulation", changes={"accumulation": 1}),
         decoder(Decoder(has_experts=True)),
     ]
@@ -122,9 +122,28 @@ def round_cases() -> list[Case]:
     ]
 
 
+def short_cases() -> list[Case]:
+    """So that a run with few steps or rounds has a figure for its number of sites."""
+    short, cases = Decoder(budget_steps=500), []
+    for M in (2, 4, 8):
+        thin, whole = partial(with_thin_links, M), {"changes": {"accumulation": 1}}
+        cases += [
+            at_sites(M, Decoder(budget_steps=120)),
+            decoder(short, f"{M} sites, thin links", thin, num_sites=M),
+            decoder(short, f"{M} sites, no accumulation", partial(equal, M), num_sites=M, **whole),
+        ]
+    return cases
+
+
 def trial_cases() -> list[Case]:
     """Those whose figures a short run is told (`trials.py`)."""
-    return typical_cases() + round_cases()
+    return typical_cases() + round_cases() + short_cases()
+
+
+def round_trial_cases() -> dict[int, Case]:
+    """Those that `atoll plan` shows, by their rounds."""
+    model = Decoder()
+    return {4: with_rounds_of(4, model), 12: decoder(model), 48: with_rounds_of(48, model)}
 
 
 def other_cases() -> list[Case]:
@@ -148,6 +167,7 @@ GROUPS = {
     "choices": choice_cases,
     "typical": typical_cases,
     "rounds": round_cases,
+    "short": short_cases,
     "rough": rough_cases,
     "other": other_cases,
 }

@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Layout, Piece, TensorSpec
-from atoll.tensors.isotropic import BLOCK_ROWS, isotropic, lifted
+from atoll.tensors.isotropic import isotropic, lifted
 from atoll.tensors.merge import MergeError
-from atoll.tensors.pieces import Kind
 from averaged import averaged
 
 MakeFragment = Callable[..., FragmentLayout]
@@ -88,16 +87,6 @@ def test_lifted_merge_is_no_longer_than_the_work_in_it(share: float, tile_numel:
     whole = lifted(mean.view(48, 32)).flatten()
     assert whole.norm() > own_length > mean.norm()
     torch.testing.assert_close(found, whole * share * own_length / whole.norm(), rtol=0, atol=1e-7)
-
-
-@pytest.mark.parametrize(("kind", "tile_numel"), [("matrix", 256), ("embedding", 1 << 22)])
-def test_large_matrix_or_embedding_is_lifted_in_blocks(kind: Kind, tile_numel: int) -> None:
-    blocks = [displacement(BLOCK_ROWS, 24, seed).float() * 4**seed for seed in range(3)]
-    fragment = Layout.from_specs([TensorSpec("w", (3 * BLOCK_ROWS, 24), kind)], 1).fragments[0]
-    work = torch.cat(blocks).flatten()
-    found = averaged(fragment, "lifted", [work], tile_numel=tile_numel)
-    level = torch.cat([lifted(block) for block in blocks]).flatten()
-    torch.testing.assert_close(found, level * work.norm() / level.norm(), rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize(("num_columns", "is_lifted"), [(16, True), (300, False)])

@@ -106,7 +106,7 @@ def data_seen(status: Status) -> list[str]:
         if status["by_shares"]:
             line += f", {steps / all_steps:.0%} of its training"
         lines.append(line)
-    return [*lines, *filter(None, [status.get("bad_fit"), status.get("outlook")])]
+    return [*lines, *filter(None, [status.get("bad_fit")]), *status.get("outlook", [])]
 
 
 def figures(status: Status) -> list[str]:

@@ -13,7 +13,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
-from atoll.core.quality import outlook
+from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.syncer.causes import shown_links
 from atoll.core.syncer.pacing import WITH_BITS, reason
@@ -166,7 +166,7 @@ def document(predicted: Prediction) -> dict[str, Any]:
         "uplinks": {site.name: predicted.uplink_of(site) for site in predicted.setup.sites},
         "downlink": predicted.downlink,
         "rounds": predicted.extent.rounds,
-        "outlook": outlook(predicted.extent),
+        "outlook": [outlook(predicted.extent)] if is_short(predicted.extent) else [],
         "too_slow": {name: needs for name, (_, needs) in predicted.pace.too_slow.items()},
         **{name: getattr(predicted, name) for name in FIGURES},
     }
@@ -207,7 +207,7 @@ def _show(predicted: Prediction) -> None:
     rows = {
         "a site's batch": _batch(predicted),
         "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
-        "the model": _quality(predicted),
+        **_quality(predicted),
         "time": (
             short_duration(HOUR_S * predicted.hours),
             (f"{setup.steps // predicted.division:,} steps in all" if setup.steps else length)
@@ -287,10 +287,29 @@ def _batch(predicted: Prediction) -> tuple[str, str]:
     return f"1/{predicted.division} of the config's", text + (f", cost {cost:,.0f}" if cost else "")
 
 
-def _quality(predicted: Prediction) -> tuple[str, str]:
+def _quality(predicted: Prediction) -> dict[str, tuple[str, str]]:
+    """The rows about the model. A single site trains as one machine does."""
     extent = predicted.extent
+    if extent.num_sites == 1:
+        return {}
     enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
-    return f"{extent.rounds:,} merges", outlook(extent) or enough * (extent.num_sites > 1)
+    rows = {
+        "the model": (f"{extent.rounds:,} merges", outlook(extent) if is_short(extent) else enough)
+    }
+    if extent.is_new_model:
+        rows["other rounds"] = _other_rounds(predicted)
+    return rows
+
+
+def _other_rounds(predicted: Prediction) -> tuple[str, str]:
+    """What shorter rounds would cost in traffic, and longer ones in quality."""
+    rates = [replace(predicted, H=H).up_bytes_s / MEGABIT_BYTES for H in ROUND_TRIALS]
+    steps, needs, losses = (
+        " / ".join(f"{float(f'{figure:.3g}'):,g}" for figure in figures)
+        for figures in (ROUND_TRIALS, rates, ROUND_TRIALS.values())
+    )
+    found = f"left our small model {losses}% above one machine's loss at eight sites"
+    return f"{steps} steps", f"need {needs} Mbit/s, and {found} (docs/results.md)"
 
 
 def _why_that_long(predicted: Prediction) -> str:

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from atoll.core.job import LEAST_ROWS, MARKED, WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
-from atoll.core.quality import outlook
+from atoll.core.quality import is_short, outlook
 from atoll.core.received import NOTHING, Received
 from atoll.core.scaling import scaled_beta2, scaled_rate
 from atoll.core.syncer.causes import enumerated
@@ -70,7 +70,8 @@ class SiteChanges:
             sentences = {"rate": self._rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
         else:
             sentences = self._of_plan(plan)
-        sentences["expect"] = outlook(self.run.extent)
+        if is_short(self.run.extent):
+            sentences["expect"] = outlook(self.run.extent)
         return {subject: text for subject, text in sentences.items() if text}
 
     def _of_plan(self, plan: Plan) -> dict[str, str]:

@@ -74,27 +74,36 @@ TRIALS = (
     Trial(Extent(False, 4, 500, 50), 94, 97),
 )
 """From `python studies/trials.py`."""
+ROUND_TRIALS = {4: 1.8, 12: 1.9, 48: 5.0}
+"""From there too. For the steps in a round: the percent by which the typical new model at eight
+sites ended above data-parallel training's loss."""
+
+
+def is_short(run: Extent, trials: Sequence[Trial] = TRIALS) -> bool:
+    """Whether a run of several sites has fewer steps or rounds than every good trial."""
+    comparable = _comparable(run, trials)
+    return bool(comparable) and not any(map(run.covers, _enough(comparable)))
 
 
 def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
-    """What to expect, and what would help. Empty if the run is long enough, or unknown."""
+    """What to expect of a short run, and what would help."""
     trials = _comparable(run, trials)
-    bad = [trial for trial in trials if not trial.is_good]
-    good = [
-        trial.extent
-        for trial in trials
-        if trial.is_good and not any(other.extent.covers(trial.extent) for other in bad)
-    ]
-    if not trials or any(map(run.covers, good)):
-        return ""
+    bad, enough = [trial for trial in trials if not trial.is_good], _enough(trials)
     nearest = min(bad or trials, key=lambda trial: run.distance_to(trial.extent))
-    if any(map(run.has_steps_of, good)):
+    if any(map(run.has_steps_of, enough)):
         fix = "More steps would help, or faster links and more cores for the syncer"
         return f"this run's sites merge seldom. {nearest}. {fix}"
     goal = f"within {MOST_ABOVE}%" if run.is_new_model else f"above {LEAST_GAIN}%"
-    enough = f". With {min(good).steps:,} steps, they stayed {goal}" if good and bad else ""
+    longer = f". With {min(enough).steps:,} steps, they stayed {goal}" if enough and bad else ""
     fix = "More steps or fewer sites would help"
-    return f"this run is short for {run.num_sites} sites. {nearest}{enough}. {fix}"
+    return f"this run is short for {run.num_sites} sites. {nearest}{longer}. {fix}"
+
+
+def _enough(trials: Sequence[Trial]) -> list[Extent]:
+    """The good trials. One was only lucky if a trial with as many steps and rounds was bad."""
+    bad = [trial.extent for trial in trials if not trial.is_good]
+    good = [trial.extent for trial in trials if trial.is_good]
+    return [extent for extent in good if not any(other.covers(extent) for other in bad)]
 
 
 def _comparable(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
@@ -103,5 +112,5 @@ def _comparable(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
     numbers = [trial.extent.num_sites for trial in alike]
     if run.num_sites < 2 or not numbers:
         return []
-    chosen = min((each for each in numbers if each >= run.num_sites), default=max(numbers))
+    chosen = min((M for M in numbers if run.num_sites <= M), default=max(numbers))
     return [trial for trial in alike if trial.extent.num_sites == chosen]

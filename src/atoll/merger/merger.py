@@ -287,7 +287,7 @@ class Merger:
             )
             for ingredient, arrived in held
         ]
-        merged = MergedWork(FASTEST, settings.rule, tiles, works, self._map_blocks)
+        merged = MergedWork(FASTEST, settings.rule, tiles, works, self._multiply)
         outer = settings.outer.at(chain.version + 1)
         for index, tile in enumerate(tiles):
             owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
@@ -296,16 +296,16 @@ class Merger:
             writer.increment(tile, merged.step_(index, owed, outer, settings.downlink_codec))
             self._owed.keep(fragment, tile, order.name)
 
-    def _map_blocks(
-        self, level: Callable[[Tensor], Tensor], blocks: Sequence[Tensor]
+    def _multiply(
+        self, product: Callable[[Tensor], Tensor], parts: Sequence[Tensor]
     ) -> list[Tensor]:
         """Let all cores work on a large matrix."""
 
-        def on_one_core(block: Tensor) -> Tensor:
+        def on_one_core(part: Tensor) -> Tensor:
             torch.get_num_threads()  # only this gives a new thread's BLAS the process's limit
-            return level(block)
+            return product(part)
 
-        return _side_by_side(self._products, on_one_core, blocks)
+        return _side_by_side(self._products, on_one_core, parts)
 
     def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
         """An estimate of what is owed for a tile, from its last increments."""

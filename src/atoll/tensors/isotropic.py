@@ -12,16 +12,13 @@ Changing every singular value would be slow. So only the leading directions are 
 the rest is scaled as a whole. That takes three large matrix products. The directions come from one
 power iteration that starts with evenly spaced rows, so nothing is random.
 
-That costs more for each value, the larger the matrix. So a merge lifts each block of `BLOCK_ROWS`
-rows by itself, and the cost of a parameter is the same for all widths above that.
-
 Products are in fp32, because torch is 3 to 50 times slower with bf16 on most processors. The result
 may differ between machines. That doesn't matter: only the syncer computes it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from math import frexp
 
 import torch
@@ -33,7 +30,9 @@ WEAKEST = 0.01
 """Directions weaker than this fraction of the root mean square are rounding noise, and are left
 unchanged.
 """
-BLOCK_ROWS = 512
+STRIP = 1024
+"""Products are done in strips of this many rows or columns. On one core, a matrix of a 12B model
+would hold up its fragment for ten seconds."""
 FEWEST_ISOTROPIC = 128
 FADING = 0.75**0.5
 """The ratio of mean to root mean square for values that decline linearly to zero."""
@@ -42,21 +41,23 @@ NEARLY_ALL = 0.75
 has a few weak ones.
 """
 
+Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
+"""`map`, or something like it that uses several threads."""
 Level = Callable[[Tensor, float, int, float], float]
 """The strength for all directions. It gets the leading strengths, the root mean square and the
 number of the others, and the strength below which a direction is noise."""
 
 
-def lifted(matrix: Tensor) -> Tensor:
+def lifted(matrix: Tensor, map_strips: Map = map) -> Tensor:
     """With all singular values at their mean, weighted by energy: sum(s ** 3) / sum(s ** 2)."""
-    return _levelled(matrix, max(1, min(matrix.shape) // ONE_IN), _mean_by_energy)
+    return _levelled(matrix, max(1, min(matrix.shape) // ONE_IN), _mean_by_energy, map_strips)
 
 
-def isotropic(matrix: Tensor) -> Tensor:
+def isotropic(matrix: Tensor, map_strips: Map = map) -> Tensor:
     """With all singular values at their plain mean. Atoll 0.4 merged small new models this way."""
     rank = min(matrix.shape)
     count = min(rank, max(FEWEST_ISOTROPIC, rank // ONE_IN))
-    return _levelled(matrix, count, _plain_mean)
+    return _levelled(matrix, count, _plain_mean, map_strips)
 
 
 def _mean_by_energy(strengths: Tensor, typical: float, num_left: int, _floor: float) -> float:
@@ -72,11 +73,11 @@ def _plain_mean(strengths: Tensor, typical: float, num_left: int, floor: float) 
 
 
 @torch.no_grad()
-def _levelled(matrix: Tensor, count: int, level_of: Level) -> Tensor:
+def _levelled(matrix: Tensor, count: int, level_of: Level, map_strips: Map) -> Tensor:
     """Set `count` leading singular values to one level, and the others to it on average."""
     num_rows, num_columns = matrix.shape
     if num_rows > num_columns:
-        return _levelled(matrix.T, count, level_of).T
+        return _levelled(matrix.T, count, level_of, map_strips).T
     largest = max(abs(float(bound)) for bound in matrix.aminmax())
     if largest == 0:
         return matrix
@@ -86,9 +87,11 @@ def _levelled(matrix: Tensor, count: int, level_of: Level) -> Tensor:
 
     # The leading directions, and how strong the matrix is in each.
     sample = matrix[torch.arange(count) * num_rows // count]
-    basis = torch.linalg.qr(matrix @ sample.T).Q  # [num_rows, count]
-    leading = basis.T @ matrix  # [count, num_columns]
-    squares, axes = torch.linalg.eigh(leading @ leading.T)
+    spanned = torch.cat([*map_strips(lambda rows: rows @ sample.T, torch.split(matrix, STRIP))])
+    basis = torch.linalg.qr(spanned).Q  # [num_rows, count]
+    strips = torch.split(matrix, STRIP, dim=1)
+    leading = [*map_strips(lambda strip: basis.T @ strip, strips)]  # [count, STRIP] each
+    squares, axes = torch.linalg.eigh(sum(map_strips(lambda part: part @ part.T, leading)))
     strengths = squares.clamp(min=0).sqrt()
 
     # Of the other directions, only the root mean square is known: `typical`.
@@ -102,4 +105,7 @@ def _levelled(matrix: Tensor, count: int, level_of: Level) -> Tensor:
     rest_gain = level / typical if typical > floor else 1.0
     gains = torch.where(strengths > floor, level / strengths, 1.0)
     inner = basis @ (axes * (gains / rest_gain - 1) @ axes.T)
-    return matrix.addmm_(inner, leading).mul_(rest_gain * unit).to(dtype)
+    corrections = map_strips(lambda part: inner @ part, leading)
+    for strip, correction in zip(strips, corrections, strict=True):
+        strip.add_(correction)
+    return matrix.mul_(rest_gain * unit).to(dtype)

@@ -15,15 +15,15 @@ The rules are these.
   Embeddings get the mean.
 * `isotropic`: what `lifted` has replaced. Runs that Atoll 0.4 began may still have it.
 
-If a tensor is split over several groups of tiles, each part is treated as a separate one.
+If a matrix is split over several fragments, each part is treated as a separate matrix. So is each
+tile of an embedding.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from math import fsum, inf, sqrt
 from typing import NamedTuple
 
@@ -31,9 +31,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.core.arithmetic import ceil_div
 from atoll.tensors.codecs import LARGEST_CODE, chunk_bounds
-from atoll.tensors.isotropic import BLOCK_ROWS, isotropic, lifted
+from atoll.tensors.isotropic import Map, isotropic, lifted
 from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
@@ -46,9 +45,6 @@ STRIP_NUMEL = 1 << 16
 FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
 """Larger increments are refused. Nobody adds them to the values here, where that could overflow."""
-
-Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
-"""`map`, or something like it that uses several threads."""
 
 
 class MergeError(ValueError):
@@ -131,7 +127,7 @@ class MergedWork:
         rule: Rule,
         tiles: Sequence[Tile],
         works: Sequence[Work],
-        map_blocks: Map = map,
+        map_strips: Map = map,
     ):
         self._kernels, self._tiles = kernels, tiles
         self._works = [work for work in works if work.coefficient]
@@ -149,7 +145,7 @@ class MergedWork:
         elif rule != "mean":
             kinds = ("matrix", "embedding") if rule == "lifted" else ("matrix",)
             matrices = [piece for piece in self._spans if piece.kind in kinds]
-            self._whole = self._levelled(matrices, rule, map_blocks) if matrices else []
+            self._whole = self._levelled(matrices, rule, map_strips) if matrices else []
 
     def step_(self, index: int, owed: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
         """Update `owed` for the tile with this index, and return its increment. Raises MergeError,
@@ -211,23 +207,23 @@ class MergedWork:
         pairs = zip(self._works, factors, strict=True)
         return [work.coefficient if work.is_guest else factor * stretch for work, factor in pairs]
 
-    def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_blocks: Map) -> list[TileFile]:
+    def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_strips: Map) -> list[TileFile]:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
         for index, mean in enumerate(means):
             self._kernels.add_(mean, self._terms(index))
         if not all(file.is_finite() for file in files):
             return files  # `step_` refuses them
+        levelled = lifted if rule == "lifted" else isotropic
         for piece in matrices:
             parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
             whole = torch.cat(parts)
-            stack = _matrices_in(whole, piece)
+            for matrix in _matrices_in(whole, piece):
+                # With values close to underflow, `eigh` may not converge. Then keep the mean.
+                with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
+                    matrix.copy_(levelled(matrix, map_strips))
             if rule == "lifted":
-                blocks = [block for matrix in stack for block in _blocks(matrix)]
-                list(map_blocks(partial(_level_, lifted), blocks))
                 self._shorten_(whole, piece)
-            else:
-                list(map_blocks(partial(_level_, isotropic), stack))
             results = torch.split(whole, [len(part) for part in parts])
             for part, result in zip(parts, results, strict=True):
                 part.copy_(result)
@@ -241,17 +237,6 @@ def _matrices_in(values: Tensor, piece: Piece) -> Sequence[Tensor]:
         return []
     columns = piece.stacked_columns
     return values.view((num_rows, -1, columns) if columns else (1, num_rows, -1)).unbind()
-
-
-def _blocks(matrix: Tensor) -> Sequence[Tensor]:
-    return matrix.tensor_split(ceil_div(len(matrix), BLOCK_ROWS))
-
-
-def _level_(levelled: Callable[[Tensor], Tensor], matrix: Tensor) -> Tensor:
-    # With values close to underflow, `eigh` may not converge. Then keep the mean.
-    with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
-        matrix.copy_(levelled(matrix))
-    return matrix
 
 
 def merged_buffers(old: Tensor, terms: Sequence[Term]) -> TileFile:

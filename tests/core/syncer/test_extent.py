@@ -40,7 +40,7 @@ def four_sites(
 def outlook_at_end(run: Run) -> str:
     while run.syncer.state.phase != ENDED:
         run.go(10)
-    return run.syncer.status()["outlook"]
+    return " ".join(run.syncer.status()["outlook"])
 
 
 @pytest.mark.parametrize(("steps", "accumulation"), [(40, 8), (160, 1)])

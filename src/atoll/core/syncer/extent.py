@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 
 from atoll.core.arithmetic import total
-from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, outlook
+from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, is_short, outlook
+from atoll.core.reasons import ENDED
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, UNCHECKED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.state import SyncerState
@@ -30,11 +31,12 @@ def expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     return _extent(state, num_sites, steps, settings.rounds_within(steps, paced_steps) + LAST_ROUND)
 
 
-def summary(state: SyncerState, run: RunSettings) -> str:
-    """What to expect of an ended run's model. Empty if the run was long enough."""
+def remarks(state: SyncerState, run: RunSettings) -> list[str]:
+    """For the summary of a run that has ended: what to expect of its model, if it was short."""
     found = _so_far(state, run)
-    text = outlook(found)
-    return text and f"each site took {found.steps:,} steps, with {found.rounds:,} merges: {text}"
+    if state.phase != ENDED or not is_short(found):
+        return []
+    return [f"each site took {found.steps:,} steps, with {found.rounds:,} merges: {outlook(found)}"]
 
 
 def _so_far(state: SyncerState, run: RunSettings) -> Extent:

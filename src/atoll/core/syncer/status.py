@@ -66,7 +66,7 @@ class CoreStatus(TypedDict, total=False):
     """What Atoll changes in the sites' training (`core/changes.py`)."""
     findings: list[str]
     """What the models have received (`check.py`)."""
-    outlook: str
+    outlook: list[str]
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     failure: str
     """Why the run's model isn't what the user has asked for. Only final once the run has ended."""
@@ -135,7 +135,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": check.findings(state),
-        "outlook": extent.summary(state, run) if state.phase == ENDED else "",
+        "outlook": extent.remarks(state, run),
         "failure": state.why if has_stalled else loops.dropped_work(state, run),
         "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
         "seen": shares.seen(state, settings, run),
