@@ -71,10 +71,26 @@ TRIALS = (
     Trial(Extent(False, 4, 30, 6), 33, 97),
     Trial(Extent(False, 4, 60, 11), 81, 104),
     Trial(Extent(False, 4, 120, 19), 86, 105),
-    Trial(Extent(False, 4, 500, 50), 94, 97),
+    Trial(Extent(False, 4, 500, 50), 94, 100),
+    Trial(Extent(True, 2, 120, 18), -5, -2),
+    Trial(Extent(True, 2, 250, 31), -2, -1),
+    Trial(Extent(True, 2, 500, 6), 4, 6),
+    Trial(Extent(True, 2, 500, 49), -5, -3),
+    Trial(Extent(True, 4, 120, 19), -3, 4),
+    Trial(Extent(True, 4, 500, 6), 8, 8),
+    Trial(Extent(True, 4, 500, 50), -3, -2),
+    Trial(Extent(True, 8, 62, 13), 11, 11),
+    Trial(Extent(True, 8, 120, 19), -3, 0),
+    Trial(Extent(True, 8, 500, 6), 12, 13),
+    Trial(Extent(True, 8, 500, 12), 4, 5),
+    Trial(Extent(True, 8, 500, 67), -2, -1),
+    Trial(Extent(True, 8, 500, 162), -1, -1),
+    Trial(Extent(True, 8, 2000, 44), 4, 5),
+    Trial(Extent(True, 8, 2000, 204), 2, 2),
+    Trial(Extent(True, 8, 2000, 646), 1, 2),
 )
 """From `python studies/trials.py`."""
-ROUND_TRIALS = {4: 1.8, 12: 1.9, 48: 5.0}
+ROUND_TRIALS = {4: 1.5, 12: 1.9, 48: 4.7}
 """From there too. For the steps in a round: the percent by which the typical new model at eight
 sites ended above data-parallel training's loss."""
 
