@@ -203,7 +203,9 @@ class Rig:
         if self._at:
             self.witness = Witness(store_at(f"{self._at}/{RUN}"))
             return True
-        for log in self.home.glob(f"**/state/{RUN}/log"):
+        # `up` renames folders meanwhile. Unlike `glob`, `os.walk` skips those that have gone.
+        folders = (Path(folder) for folder, _, _ in os.walk(self.home))
+        for log in (folder for folder in folders if folder.match(f"state/{RUN}/log")):
             self.witness = Witness(store_at(str(log.parent)))
             return True
         return False
