@@ -19,8 +19,7 @@ from atoll.tensors.sizes import encoded_bytes
 if TYPE_CHECKING:  # the studies without tensors don't import torch
     from torch import nn
 
-    from atoll import SimulatedSite, Task
-    from atoll.simulator.training.run import Simulation
+    from atoll import SimulatedSite, Simulation, Task
 
 HERE = Path(__file__).resolve().parent
 SEEDS = [0, 1]

@@ -32,15 +32,19 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.protocol.invite import Invite as Invite
     from atoll.runs.begin import begin as begin
     from atoll.runs.follow import follow as follow
+    from atoll.simulator.training.run import Simulation as Simulation
     from atoll.simulator.training.run import simulate as simulate
     from atoll.simulator.training.site import Failure as Failure
     from atoll.simulator.training.site import SimulatedSite as SimulatedSite
+    from atoll.simulator.training.site import Upload as Upload
+    from atoll.simulator.training.task import Curve as Curve
     from atoll.simulator.training.task import Task as Task
 
 __version__: Final = "0.5.0"
 
 _PUBLIC: Final[dict[str, str]] = {
     "Assignment": "atoll.core.job",
+    "Curve": "atoll.simulator.training.task",
     "Data": "atoll.core.job",
     "Failure": "atoll.simulator.training.site",
     "Invite": "atoll.protocol.invite",
@@ -51,9 +55,11 @@ _PUBLIC: Final[dict[str, str]] = {
     "LinkError": "atoll.links",
     "RunRules": "atoll.core.job",
     "SimulatedSite": "atoll.simulator.training.site",
+    "Simulation": "atoll.simulator.training.run",
     "Site": "atoll.jobs.site",
     "SiteOptions": "atoll.learner",
     "Task": "atoll.simulator.training.task",
+    "Upload": "atoll.simulator.training.site",
     "assign": "atoll.core.job",
     "attach": "atoll.jobs.attach",
     "begin": "atoll.runs.begin",

@@ -24,6 +24,13 @@ def equal(M: int, _task: atoll.Task) -> list[atoll.SimulatedSite]:
 EIGHT = partial(equal, 8)
 
 
+def without_delay(_task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """The paper's recipe allows two steps for a merge. With the usual delay of a transfer, it would
+    lose a quarter of the sites' work.
+    """
+    return [replace(SITE, overhead_s=0)] * 8
+
+
 def with_thin_links(M: int, task: atoll.Task) -> list[atoll.SimulatedSite]:
     """A round in 2 bits takes about 100 of a site's steps."""
     return [thin_link(SITE, task, round_s=160 * SITE.step_s / M)] * M
@@ -80,6 +87,15 @@ def at_sites(M: int, model: Decoder) -> Case:
     return decoder(model, f"{M} sites", partial(equal, M), num_sites=M)
 
 
+def with_few_rounds(M: int, model: Decoder) -> list[Case]:
+    """With thin links, and with whole batches."""
+    thin, whole = partial(with_thin_links, M), {"changes": {"accumulation": 1}}
+    return [
+        decoder(model, f"{M} sites, thin links", thin, num_sites=M),
+        decoder(model, f"{M} sites, no accumulation", partial(equal, M), num_sites=M, **whole),
+    ]
+
+
 def choice_cases() -> list[Case]:
     tables = ("tables get the mean", "tables are lifted")
     return [
@@ -92,10 +108,12 @@ def choice_cases() -> list[Case]:
 def typical_cases() -> list[Case]:
     """Eight sites with a divided batch, unless the name says otherwise."""
     return [
-        decoder(Decoder(), methods=("default", "paper")),
+        decoder(Decoder()),
+        decoder(Decoder(), "no delay", without_delay, methods=("paper",)),
         *(at_sites(M, Decoder()) for M in (2, 4)),
         decoder(Decoder(), "thin links", partial(with_thin_links, 8)),
         decoder(Decoder(), "no accumulation", changes={"accumulation": 1}),
+        *(case for M in (2, 4) for case in with_few_rounds(M, Decoder())),
         decoder(Decoder(has_experts=True)),
     ]
 
@@ -124,14 +142,10 @@ def round_cases() -> list[Case]:
 
 def short_cases() -> list[Case]:
     """So that a run with few steps or rounds has a figure for its number of sites."""
-    short, cases = Decoder(budget_steps=500), []
+    cases = []
     for M in (2, 4, 8):
-        thin, whole = partial(with_thin_links, M), {"changes": {"accumulation": 1}}
-        cases += [
-            at_sites(M, Decoder(budget_steps=120)),
-            decoder(short, f"{M} sites, thin links", thin, num_sites=M),
-            decoder(short, f"{M} sites, no accumulation", partial(equal, M), num_sites=M, **whole),
-        ]
+        cases += [at_sites(M, Decoder(budget_steps=120))]
+        cases += with_few_rounds(M, Decoder(budget_steps=500))
     return cases
 
 

@@ -91,4 +91,4 @@ def test_new_model_is_shown_the_trade_of_other_rounds(capsys):
     """A billion values in 4 bits, with their scales, are 4,250 Mbit. A step takes 4 seconds."""
     assert plan("--params", "1B", "--step-s", 4, "--steps", 100_000) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert "other rounds 4 / 12 / 48 steps need 266 / 88.5 / 22.1 Mbit/s" in said
+    assert "other rounds 4 / 12 / 48 steps need 270 Mbit/s, 89 Mbit/s, 22 Mbit/s" in said

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import atoll
 import warm
@@ -76,8 +76,22 @@ def test_callers_mean_and_nesterov_step_give_the_model_of_atolls(own: str) -> No
     options: dict[str, Any] = {name: functions[name] for name in own.split()}
     sites = [SimulatedSite(), SimulatedSite(step_s=5)]
     usual = atoll.simulate(SHORT, sites, settings=EXACT).model
-    theirs = atoll.simulate(SHORT, sites, settings=EXACT, **options).model
-    torch.testing.assert_close(theirs.state_dict(), usual.state_dict(), atol=2e-3, rtol=0)
+    theirs = atoll.simulate(SHORT, sites, settings=EXACT, **options)
+    torch.testing.assert_close(theirs.model.state_dict(), usual.state_dict(), atol=2e-3, rtol=0)
+    assert ("your rule" in theirs.merging) == ("merge" in own)
+    assert ("your outer optimizer" in theirs.merging) == ("outer" in own)
+
+
+def test_merge_function_gets_a_name_for_each_part_of_a_parameter() -> None:
+    sizes = {}
+
+    def noting(pseudo_gradients: Tensor, weights: Tensor, name: str) -> Tensor:
+        sizes[name] = pseudo_gradients[0].numel()
+        return mean(pseudo_gradients, weights, name)
+
+    model = atoll.simulate(SHORT, 2, merge=noting).model
+    assert sum(sizes.values()) == len(weights_of(model))
+    assert "3.bias" in sizes and any(name.startswith("0.weight[0:") for name in sizes)
 
 
 @pytest.mark.parametrize(
@@ -130,11 +144,20 @@ def test_run_that_diverges_or_loses_all_sites_ends_and_says_so() -> None:
         ({"settings": {"outer": {"rate": 3}}}, "unknown setting 'rate'"),
         ({"settings": {"H": 3}}, "settings has no 'H'"),
         ({"sites": 0}, "a site"),
+        ({"merge": "rda"}, "goes into settings"),
+        ({"outer": 0.7}, "outer isn't a function"),
+        ({"outer": torch.optim.Adam, "settings": {"outer": {"lr": 0.1}}}, "optimizer: remove one"),
     ],
 )
 def test_mistake_is_named(options: dict[str, Any], says: str) -> None:
     with pytest.raises(SettingsError, match=says):
         atoll.simulate(SHORT, **options)
+
+
+@pytest.mark.parametrize("data", [(INPUTS, TARGETS), {"x": INPUTS}, DataLoader(TASK.data)])
+def test_data_that_has_no_rows_to_index_is_refused(data: object) -> None:
+    with pytest.raises(SettingsError, match="TensorDataset"):
+        replace(TASK, data=data, batch_size=1)
 
 
 ON_A_CARD = """

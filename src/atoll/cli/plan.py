@@ -15,7 +15,7 @@ from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
-from atoll.core.syncer.causes import shown_links
+from atoll.core.syncer.causes import shown_links, shown_speed
 from atoll.core.syncer.pacing import WITH_BITS, reason
 from atoll.runs.prediction import HOUR_S, MEGABIT_BYTES, Prediction, predict, setup_from
 from atoll.runs.run_folder import file_of_run
@@ -304,12 +304,10 @@ def _quality(predicted: Prediction) -> dict[str, tuple[str, str]]:
 def _other_rounds(predicted: Prediction) -> tuple[str, str]:
     """What shorter rounds would cost in traffic, and longer ones in quality."""
     rates = [replace(predicted, H=H).up_bytes_s / MEGABIT_BYTES for H in ROUND_TRIALS]
-    steps, needs, losses = (
-        " / ".join(f"{float(f'{figure:.3g}'):,g}" for figure in figures)
-        for figures in (ROUND_TRIALS, rates, ROUND_TRIALS.values())
-    )
+    steps, losses = " / ".join(map(str, ROUND_TRIALS)), " / ".join(map(str, ROUND_TRIALS.values()))
+    needs = ", ".join(map(shown_speed, rates))
     found = f"left our small model {losses}% above one machine's loss at eight sites"
-    return f"{steps} steps", f"need {needs} Mbit/s, and {found} (docs/results.md)"
+    return f"{steps} steps", f"need {needs}, and {found} (docs/results.md)"
 
 
 def _why_that_long(predicted: Prediction) -> str:

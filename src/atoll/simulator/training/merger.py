@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from math import fsum
+from math import fsum, prod
 
 import torch
 from torch import Tensor, nn
@@ -244,7 +244,7 @@ class OwnMerger(FragmentMerger):
         for piece in self._pieces if works else ():
             stacked = -torch.stack([self._view(flat, piece) for flat in sent])
             weights = torch.tensor([work.coefficient for work in works])
-            merged: object = self._merge(stacked, weights, piece.name)
+            merged: object = self._merge(stacked, weights, self._name_of(piece))
             if not isinstance(merged, Tensor) or merged.shape != stacked.shape[1:]:
                 what = tuple(merged.shape) if isinstance(merged, Tensor) else type(merged).__name__
                 raise SettingsError(
@@ -253,6 +253,12 @@ class OwnMerger(FragmentMerger):
                 )
             self._view(change, piece).copy_(-merged.detach())
         return change
+
+    def _name_of(self, piece: Piece) -> str:
+        """No two pieces have the same, so a merge function can keep its state by name."""
+        if piece.numel == prod(self._shapes[piece.name]):
+            return piece.name
+        return f"{piece.name}[{piece.row_start}:{piece.row_stop}]"
 
     def _view(self, flat: Tensor, piece: Piece) -> Tensor:
         shape = self._shapes[piece.name]

@@ -27,7 +27,7 @@ from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 from atoll.syncer.settings import SyncerSettings, settings_from
 from atoll.tensors.merge import MergeError
-from atoll.tensors.settings import MergeSettings, OuterSettings
+from atoll.tensors.settings import MergeSettings, Merging, OuterSettings
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 MERGE_S = 0.2
@@ -56,7 +56,7 @@ class Simulation:
     why: str
     """Why the run has ended."""
     merging: str
-    """How Atoll would merge this model, and why."""
+    """The rule and the outer optimizer that the run has used."""
     num_rounds: float
     """How often each fragment was merged, on average."""
     bytes_per_site: float
@@ -98,11 +98,11 @@ def simulate(
         task: The training, as it would run on one machine.
         sites: How many equal sites there are, or a description of each.
         merge: Replaces Atoll's merge rule. It is called as `merge(pseudo_gradients, weights, name)`
-            for each parameter, or for the rows that a fragment has of it. `pseudo_gradients[m]` is
-            the shared model's values minus those of a site, in fp32 on the CPU. `weights` has a
-            number for each of these sites. They add up to 1, or to less while work is late. It
-            returns one pseudo-gradient. The mean is `torch.tensordot(weights, pseudo_gradients,
-            1)`.
+            for each parameter, or for the rows that a fragment has of it, as in `fc.weight[0:64]`.
+            `pseudo_gradients[m]` is the shared model's values minus those of a site, in fp32 on
+            the CPU. `weights` has a number for each of these sites. They add up to 1, or to less
+            while work is late. It returns one pseudo-gradient. The mean is
+            `torch.tensordot(weights, pseudo_gradients, 1)`.
         outer: Replaces Atoll's outer optimizer. It gets a fragment's parameters, and returns a
             torch optimizer, which steps once for each merge of that fragment.
         settings: The tables of a run file, as in `{"protocol": {"H": 50}}` or `{"recipe":
@@ -117,6 +117,7 @@ def simulate(
     described = [SimulatedSite()] * sites if isinstance(sites, int) else list(sites)
     if all(site.is_guest for site in described) or not task.steps:
         raise SettingsError("a run needs a step, and a site that isn't a guest: add that")
+    _check_own_step(merge, outer, settings or {})
     named = {_name_of(number): site for number, site in enumerate(described)}
     first = task.first_model(seed)
     run = _settings(task, described, settings or {}, is_own_step=bool(merge or outer))
@@ -137,13 +138,33 @@ def simulate(
         curve=curve,
         model=tensors.model(),
         why=why,
-        merging=str(tensors.merging),
+        merging=_merging(tensors.merging, merge, outer),
         num_rounds=core.state.tally.merges / run.protocol.P,
         bytes_per_site=sum(node.up.num_bytes + node.down.num_bytes for node in nodes) / len(nodes),
         site_steps=list(tensors.steps.values()),
         status=dict(core.status()),
         _train_data_parallel=train_data_parallel,
     )
+
+
+def _check_own_step(merge: object, outer: object, tables: Mapping[str, Any]) -> None:
+    if merge is not None and not callable(merge):
+        fix = 'a rule of Atoll\'s goes into settings={"merge": {"rule": ...}}'
+        raise SettingsError(f"merge = {merge!r} isn't a function: {fix}")
+    if outer is not None and not callable(outer):
+        fix = "write one, as in lambda parameters: torch.optim.SGD(parameters, lr=1)"
+        raise SettingsError(f"outer isn't a function: {fix}")
+    if outer and "outer" in tables:
+        raise SettingsError("both outer and settings have an outer optimizer: remove one")
+
+
+def _merging(usual: Merging, merge: MergeFunction | None, outer: OuterFunction | None) -> str:
+    if not merge and not outer:
+        return str(usual)
+    lr, momentum = usual.settings.outer.lr, usual.settings.outer.momentum
+    rule = "your rule" if merge else f'rule = "{usual.settings.rule}"'
+    step = "your outer optimizer" if outer else f"outer lr {lr:g} and momentum {momentum:g}"
+    return f"merges with {rule}, {step}"
 
 
 def _name_of(number: int) -> str:
@@ -155,7 +176,8 @@ def _settings(
     task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], is_own_step: bool
 ) -> SyncerSettings:
     for key in tables.keys() - KEYS:
-        raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}")
+        example = '{"protocol": {"H": 50}}'
+        raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}, as in {example}")
     for name, kind in TABLES.items():
         internal = {known.name for known in fields(kind)}  # an experiment may set these too
         refuse_unknown(kind, dict.fromkeys(tables.get(name, {}).keys() - internal), name)

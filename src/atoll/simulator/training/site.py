@@ -78,6 +78,8 @@ class SimulatedSite:
         for name in ("step_s", "up_mbit_s", "down_mbit_s"):
             if not getattr(self, name) > 0:
                 raise SettingsError(f"a site has {name} = {getattr(self, name)}: set it above 0")
+        if isinstance(self.failures, Failure):
+            raise SettingsError("a site's failures are a list: write failures=[Failure(...)]")
 
     @property
     def link(self) -> Link:

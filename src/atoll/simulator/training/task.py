@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
@@ -75,6 +75,11 @@ class Task:
     batch, and replaces `loss` and `clipping`."""
 
     def __post_init__(self) -> None:
+        if isinstance(self.data, Mapping | tuple) or not hasattr(self.data, "__getitem__"):
+            raise SettingsError(
+                f"a task's data is a {type(self.data).__name__}: pass a tensor, a list of rows or "
+                "a data set, such as TensorDataset(inputs, targets)"
+            )
         if self.steps < 0 or not 0 < self.batch_size <= len(self.data):
             raise SettingsError(
                 f"a task can't take {self.steps} steps of {self.batch_size} rows from "
