@@ -114,6 +114,21 @@ def test_failing_site_comes_back_and_the_others_make_up_for_it(kind: Any) -> Non
     assert 20 < run.site_steps[1] < (99 if kind == "cut off" else run.site_steps[0] - 20)
 
 
+def test_only_a_site_that_comes_back_warms_up() -> None:
+    first_rates = []
+
+    class Noting(torch.optim.AdamW):
+        def step(self, closure: Any = None) -> Any:
+            if not self.state:
+                first_rates.append(self.param_groups[0]["lr"])
+            return super().step(closure)
+
+    task = replace(TASK, optimizer=lambda model: Noting(model.parameters(), 0.02), schedule=None)
+    sites = [SimulatedSite(), SimulatedSite(failures=[Failure("killed", 40, 10)])]
+    atoll.simulate(task, sites, settings={"run": {"rate_factor": 1}}, num_scores=1)
+    assert first_rates == pytest.approx([0.02, 0.02, 0.001])
+
+
 def test_thin_link_gets_fewer_rounds_and_slows_data_parallel_training() -> None:
     thin = [SimulatedSite(up_mbit_s=2e-5, down_mbit_s=2e-5)] * 2
     fast, slow = (atoll.simulate(TASK, sites, num_scores=1) for sites in (2, thin))

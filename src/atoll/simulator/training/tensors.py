@@ -133,7 +133,10 @@ class RunTensors(Payload):
         self._processes[learner] = SiteProcess(loop, tensors_of(model))
         ceiling = rate_ceiling(self.layout) if self._run.run.rate_factor == "auto" else math.inf
         for optimizer in loop.optimizers:
-            ScaledSteps(optimizer, lambda: node.core.state.run.scaling, ceiling).hook()
+            steps = ScaledSteps(optimizer, lambda: node.core.state.run.scaling, ceiling)
+            steps.hook()
+            if any(state.published.version for state in self.states.values()):
+                steps.warm_up()  # as in `join`: its optimizer is fresh, and the run isn't
 
     def plan(self, learner: str) -> Plan | None:
         plan = self.script.plan(learner, self._sites[learner])
