@@ -8,6 +8,7 @@ Each is switched off in the cases that it was made for. It takes about two minut
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -24,12 +25,13 @@ from own_data.cases import Case
 from own_data.classes import DIES, NUM_SEEDS, Row, Split, together
 from own_data.tasks import Classifier, Mlp
 
-ROWS: tuple[tuple[str, type[Classifier], tuple[int, ...], Case, int], ...] = (
-    ("extra", Classifier, (4, 4), "late", 400),
-    ("extra", Mlp, (5, 5), "late", 400),
-    ("keeps_half", Classifier, (4, 4), "later", 100),
+ROWS: tuple[tuple[str, type[Classifier], tuple[int, ...], Case, int, str], ...] = (
+    ("extra", Classifier, (4, 4), "late", 400, "own"),
+    ("extra", Mlp, (5, 5), "late", 400, "own"),
+    ("keeps_half", Classifier, (4, 4), "later", 100, "auto"),
 )
-"""The function to switch off, the task, each site's classes, the case, and the run's length."""
+"""The function to switch off, the task, each site's classes, the case, the run's length, and its
+setting `data`. A run only grows for a late site whose data is declared."""
 
 
 def holding_the_model(kind: type[Classifier], num_classes: tuple[int, ...]) -> dict[str, list[int]]:
@@ -53,12 +55,13 @@ def main() -> None:
     arguments = parser_of(__doc__).parse_args()
     torch.set_num_threads(1)
     results = {}
-    for function, kind, num_classes, case, num_steps in ROWS:
+    for function, kind, num_classes, case, num_steps, data in ROWS:
         task, split = kind(), Split(kind.name, len(num_classes), False, case, num_classes)
         task.budget_steps = num_steps
-        usual = [round(split.run(task, seed).curve.score) for seed in range(NUM_SEEDS)]
+        runs = [partial(split.run, task, seed, run={"data": data}) for seed in range(NUM_SEEDS)]
+        usual = [round(run().curve.score) for run in runs]
         with patch.object(shares, function, return_value=0):
-            without = [round(split.run(task, seed).curve.score) for seed in range(NUM_SEEDS)]
+            without = [round(run().curve.score) for run in runs]
         name = f"{function}: {task.name}, {case}, {num_steps} steps"
         results[name] = {"with": usual, "without": without}
         print(f"{name}: {results[name]}", flush=True)

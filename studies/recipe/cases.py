@@ -40,11 +40,13 @@ def with_late_site(task: atoll.Task) -> list[atoll.SimulatedSite]:
     return [SITE] * 3 + [replace(SITE, joins_at_s=task.steps * SITE.step_s / 2 / 3)]
 
 
-def with_kills(task: atoll.Task) -> list[atoll.SimulatedSite]:
-    """Each site is killed twice, and is then away for a twentieth of the run."""
+def with_failures(kind: Any, task: atoll.Task) -> list[atoll.SimulatedSite]:
+    """Each site fails twice, and is then away for a twentieth of the run. One that hung still has
+    its optimizer's state, like one that goes on from a checkpoint.
+    """
     run_s = task.steps * SITE.step_s / 8
-    kills = [atoll.Failure("killed", run_s * number / 17, run_s / 20) for number in range(1, 17)]
-    return [replace(SITE, failures=kills[m::8]) for m in range(8)]
+    failures = [atoll.Failure(kind, run_s * number / 17, run_s / 20) for number in range(1, 17)]
+    return [replace(SITE, failures=failures[m::8]) for m in range(8)]
 
 
 def with_survivor(task: atoll.Task) -> list[atoll.SimulatedSite]:
@@ -122,7 +124,8 @@ def rough_cases() -> list[Case]:
     return [
         decoder(Decoder(optimizer="muon")),
         decoder(Decoder(), "a late site of four", with_late_site),
-        decoder(Decoder(), "kills", with_kills),
+        decoder(Decoder(), "kills", partial(with_failures, "killed")),
+        decoder(Decoder(), "hangs", partial(with_failures, "hung")),
         decoder(Decoder(), "a lone survivor", with_survivor),
     ]
 

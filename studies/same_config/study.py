@@ -20,7 +20,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import groupby, product
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +38,8 @@ RUNS = Runs("same_config")
 FIRST_RATES = {Head: 8e-4, Lora: 8e-3, EncoderWithSgd: 0.1}
 """Where the search for the best rate begins."""
 LENGTHS = (30, 60, 120, 500)
+LONG = 1000
+"""For eight sites, which need more steps."""
 SITE = atoll.SimulatedSite()
 METHODS: dict[str, dict[str, Any]] = {
     "default": {},
@@ -138,6 +140,7 @@ def sites() -> Iterator[Run]:
             yield Run(kind, steps, False, num_sites, special)
         yield Run(kind, 120, method="paper")
     yield Run(EncoderWithSgd, 120)
+    yield Run(Head, LONG, num_sites=8)
 
 
 def cures() -> Iterator[Run]:
@@ -151,11 +154,13 @@ GROUPS = {"lengths": lengths, "sites": sites, "cures": cures}
 
 def table(group: str) -> str:
     """Each cell has the share of one machine's gain, for each seed."""
-    lines = [["", *(f"{steps} steps" for steps in LENGTHS)], ["---"] * (1 + len(LENGTHS))]
-    for (row, method), runs in groupby(GROUPS[group](), lambda run: (run.row, run.method)):
-        cells = {run.steps: run.cell() for run in runs}
-        label = row if method == "default" else f"{row}, {method}"
-        lines.append([label, *(cells.get(steps, "") for steps in LENGTHS)])
+    rows: dict[str, dict[int, str]] = {}
+    for run in GROUPS[group]():
+        label = run.row if run.method == "default" else f"{run.row}, {run.method}"
+        rows.setdefault(label, {})[run.steps] = run.cell()
+    columns = sorted({steps for cells in rows.values() for steps in cells})
+    lines = [["", *(f"{steps} steps" for steps in columns)], ["---"] * (1 + len(columns))]
+    lines += [[row, *(cells.get(steps, "") for steps in columns)] for row, cells in rows.items()]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
