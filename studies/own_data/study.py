@@ -86,8 +86,7 @@ def stored() -> dict[Key, dict[str, Any]]:
 
 def table() -> str:
     """Each cell has the mean score before and with the defaults, and the share of one machine's
-    gain that the defaults keep. A star means that the data was found to be unlike, and "x3"
-    that there are three seeds.
+    gain that the defaults keep. A star means that the data was found to be unlike.
     """
     results = stored()
 
@@ -109,8 +108,7 @@ def table() -> str:
                 old, new = (fmean(e["score"] for e in of) for of in (before, found))
                 star = "\\*" * any(each["unlike"] for each in found)
                 kept = f" ({(new - start) / (goal - start):.0%})" * (not is_alike)
-                seeds = f" x{len(found)}" * (len(found) > 1)
-                text = f"{old:.{digits}f} → **{new:.{digits}f}**{star}{kept}{seeds}"
+                text = f"{old:.{digits}f} → **{new:.{digits}f}**{star}{kept}"
             lines[-1].append(text)
     return "\n".join(f"| {' | '.join(line)} |" for line in lines if any(line[3:]))
 
