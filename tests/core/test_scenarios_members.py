@@ -100,7 +100,7 @@ def test_evaluating_learner_is_not_called_and_keeps_its_work() -> None:
     calls = [call for call in run.calls if call.at_s > since_s]
     assert calls and all(call.names == ("a",) for call in calls)
     assert {r.code for r in run.merges_since(since_s)} == {"all_in"}
-    run["b"].tell(ev.Busy(""))
+    run["b"].tell(ev.BusyOver())
     run.go(40.0)
     assert run["b"].core.state.incarnation == 2, "the same life"
     assert run["b"].core.state.holdings[0].ledger.merged > merged

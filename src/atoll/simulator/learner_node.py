@@ -128,7 +128,7 @@ class LearnerNode:
         """The loop announces a pause."""
         self.stall(for_s)
         self.tell(ev.Busy("evaluation"))
-        self._after(for_s, lambda: self.tell(ev.Busy("")))
+        self._after(for_s, lambda: self.tell(ev.BusyOver()))
 
     def leave(self, limit_s: float = 30.0) -> None:
         """The loop ends, and the learner leaves the run."""
@@ -244,7 +244,7 @@ class LearnerNode:
             self._boundary()
         elif pause_s:
             self.tell(ev.Busy("evaluation"))
-            self._after(pause_s, lambda: self.tell(ev.Busy("")))
+            self._after(pause_s, lambda: self.tell(ev.BusyOver()))
             self._after(pause_s, self._schedule_step)
         else:
             self._schedule_step()

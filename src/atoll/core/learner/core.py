@@ -265,10 +265,10 @@ class LearnerCore:
                 if event.why_not:
                     text = f"the syncer refused the initial weights: {event.why_not}"
                     self._out.note("initialise", text)
-            case ev.Busy() if event.what:
+            case ev.Busy():
                 state.busy = event.what
                 self._must_report = True
-            case ev.Busy():
+            case ev.BusyOver():
                 state.busy, state.stepped_s = "", state.now_s
             case ev.Trouble():
                 self._trouble(event)
