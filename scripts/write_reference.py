@@ -18,6 +18,7 @@ import tomli_w
 import typer
 
 from atoll.cli import COMMANDS, GROUPS, HIDDEN, build_app, load
+from atoll.cli.summary import RunSummary, SiteSummary
 from atoll.runs.run_file import SYNCER_TABLES, TOP_LEVEL_KEYS, parse, table_of, to_plain
 from atoll.runs.sites import LaunchTable, SiteTable
 from atoll.syncer.settings import SyncerSettings
@@ -27,6 +28,15 @@ REQUIRED = ("run", "name", "on")
 """Keys that have no default."""
 ONLY_FOR_ATOLL = "part"
 """The command with which `atoll up` starts a site or the syncer. Nobody types it."""
+JSON_TYPES = {
+    "None": "null",
+    "bool": "boolean",
+    "dict": "object",
+    "float": "number",
+    "int": "integer",
+    "list": "array",
+    "str": "string",
+}
 
 
 def row(*cells: str) -> str:
@@ -98,6 +108,15 @@ def command_section(name: str) -> str:
     return "\n".join([f"## atoll {name}\n\n```text\n{usage}\n```\n\n{about}\n", *rows])
 
 
+def keys_table(kind: type) -> str:
+    """The key, the JSON type and the meaning of each field of a dataclass."""
+    docstrings, rows = field_docstrings(kind), [row("key", "type", "meaning"), "|---|---|---|"]
+    for key, annotation in kind.__annotations__.items():
+        types = [JSON_TYPES[name.partition("[")[0]] for name in annotation.split(" | ")]
+        rows.append(row(f"`{key}`", " or ".join(types), docstrings[key]))
+    return "\n".join(rows)
+
+
 def commands_parts() -> dict[str, str]:
     """The list of the commands, and a section for each."""
     rows = [row("", "command", "what it does"), "|---|---|---|"]
@@ -105,7 +124,12 @@ def commands_parts() -> dict[str, str]:
         for number, (name, line) in enumerate(lines.items()):
             rows.append(row("" if number else group, f"[`atoll {name}`](#atoll-{name})", line))
     names = [name for name in (*COMMANDS, *HIDDEN) if name != ONLY_FOR_ATOLL]
-    return {"list": "\n".join(rows), "commands": "\n\n".join(map(command_section, names))}
+    return {
+        "list": "\n".join(rows),
+        "commands": "\n\n".join(map(command_section, names)),
+        "run keys": keys_table(RunSummary),
+        "site keys": keys_table(SiteSummary),
+    }
 
 
 def filled(page: Path, parts: Mapping[str, str]) -> str:

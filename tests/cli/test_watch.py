@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.watch import first_line, is_over, summary, view
+from atoll.cli.summary import is_over, summary
+from atoll.cli.watch import first_line, view
 from atoll.observe.page.history import Past
 from atoll.observe.status import save_status
 from atoll.protocol.addresses import Address
@@ -54,6 +55,7 @@ STATUS: dict[str, Any] = {
             "step": 40,
             "tokens": 1000,
             "merged": 900,
+            "in_model": 700,
             "pace_s": 0.25,
             "figures": {"loss": 2.5},
             "incarnation": 3,
@@ -104,7 +106,7 @@ def test_silent_syncer_is_shown_with_the_last_figures():
     assert "stopped" not in text and "site-b" in text
     assert "unknown" in shown(Poll({}, "connection refused"))
     assert summary(Poll({}, "x"), "reef")["answers"] is False
-    assert summary(Poll(STATUS, "x"), "reef")["health"]["state"] == "unknown"
+    assert summary(Poll(STATUS, "x"), "reef")["state"] == "unknown"
 
 
 def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
@@ -117,9 +119,21 @@ def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
 
 
 def test_lost_work_of_a_learner_is_not_shown_as_merged():
-    learner = summary(Poll(STATUS), "reef")["learners"]["site-a"]
-    assert (learner["tokens"], learner["tokens_since_merge"]) == (1000, 100)
-    assert "merged" not in learner, "that counts lost work, too"
+    site = summary(Poll(STATUS), "reef")["sites"]["site-a"]
+    assert (site["tokens"], site["merged_tokens"]) == (1000, 700)
+
+
+def test_json_always_has_the_keys_that_0_6_has_promised():
+    """Users' scripts read these. A change belongs in the changelog."""
+    of_run = """run state why answers silent_s epoch progress left_s merged_steps budget_steps
+        trained_tokens merged_tokens tokens_per_s merges last_merge_s sync_interval bytes_in
+        bytes_out cost changes findings warnings missing sites"""
+    of_site = """state trouble process step step_s tokens merged_tokens share figures up_mbit_s
+        down_mbit_s bytes_in bytes_out"""
+    known, unknown = summary(Poll(STATUS), "reef"), summary(Poll({}, "refused"), "reef")
+    assert list(known) == list(unknown) == of_run.split()
+    assert list(known["sites"]["site-a"]) == of_site.split()
+    assert (known["merges"], unknown["merges"]) == (12, None)
 
 
 def test_only_an_ended_run_is_over():
@@ -144,8 +158,8 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert ready["tls"] is True
         assert watch(folder.root, "--once", "--json") == 0
         document = json.loads(capsys.readouterr().out)
-        assert document["answers"] and document["phase"] == "starting"
-        assert "waiting for the first site" in document["waiting"]
+        assert document["answers"] and document["state"] == "starting"
+        assert "waiting for the first site" in document["why"]
         assert watcher.poll().answers
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
         assert "waiting for the first site" in (tmp_path / "page.html").read_text()

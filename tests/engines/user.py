@@ -145,7 +145,7 @@ class User:
         def is_merged() -> bool:
             time.sleep(3)
             look = json.loads(self.atoll("watch reef --once --json"))
-            return bool(look["learners"].get(name, {}).get("merged_in"))
+            return bool(look["sites"].get(name, {}).get("merged_tokens"))
 
         wait_until(is_merged, "a merge")
 

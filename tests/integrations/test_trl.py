@@ -59,7 +59,7 @@ def test_two_sites_train_with_grpo_and_report_rewards(tmp_path: Path) -> None:
         def rewarded() -> bool:
             assert all(each.process.poll() is None for each in sites), sites[0].log.read_text()
             status = json.loads(atoll("watch", folder.root, "--json", "--once").stdout)
-            shown = [each["figures"] for each in status["learners"].values()]
+            shown = [each["figures"] for each in status["sites"].values()]
             return len(shown) == 2 and all("reward" in each for each in shown)
 
         wait_until(rewarded)

@@ -195,7 +195,7 @@ def steps_merged(capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
         capsys.readouterr()
         command("watch", "reef", "--once", "--json")
         status = json.loads(capsys.readouterr().out)
-        shares = [site["in_model"] for site in status["learners"].values()]
+        shares = [site["merged_tokens"] for site in status["sites"].values()]
         return status if shares and min(shares) > 300 * 16 else None
 
     return until(ask, "some merges", 300)
@@ -216,12 +216,12 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
     config.write_text(config.read_text().replace("Host a\n", "Host moved\n"))
     assert "syncer moves from ssh://a to ssh://moved" in up("moved", "b")
     after = steps_merged(capsys)
-    assert after["merged"] > before["merged"] and {*after["learners"]} == {"a", "b"}
+    assert after["merged_tokens"] > before["merged_tokens"] and {*after["sites"]} == {"a", "b"}
 
     assert "stays on ssh://moved" in up("b")
     assert Path("reef-output/a/metrics.json").exists() and not (boxes / "a/.atoll/reef/a").exists()
     last = steps_merged(capsys)
-    assert last["learners"]["b"]["process"] == after["learners"]["b"]["process"]
+    assert last["sites"]["b"]["process"] == after["sites"]["b"]["process"]
     assert command("down", "reef") == 0
 
 

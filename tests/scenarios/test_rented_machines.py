@@ -142,7 +142,7 @@ def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: 
     at = f"--at {lab.folder}/store"
     lab.atoll(up(lab, "a b", f"{at} --detach"))
     train_until(lab, 0.6)
-    process = status()["learners"]["b"]["process"]
+    process = status()["sites"]["b"]["process"]
     lab.vanish("a")
     resume(lab)
     assert "syncer moves from ssh://root@a to ssh://root@b" in lab.atoll(
@@ -150,7 +150,7 @@ def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: 
     )
     train_until(lab, 0.75)
     before = status()
-    assert before["learners"]["b"]["process"] == process, "the survivor was restarted"
+    assert before["sites"]["b"]["process"] == process, "the survivor was restarted"
 
     # The old machine boots, and starts its syncer as cron would.
     lab.boot("a")

@@ -11,7 +11,8 @@ import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
-from atoll.cli.watch import first_line, is_over, summary
+from atoll.cli.summary import is_over, summary
+from atoll.cli.watch import first_line
 from atoll.core.settings import SettingsError
 from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.engines import engine_at

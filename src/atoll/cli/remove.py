@@ -9,7 +9,8 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, Operated, print_json
-from atoll.cli.watch import first_line, summary
+from atoll.cli.summary import summary
+from atoll.cli.watch import first_line
 from atoll.core.settings import SettingsError
 from atoll.deleting import delete_file
 from atoll.protocol.invite import read_invite

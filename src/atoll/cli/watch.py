@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.console import Console, Group
@@ -29,11 +29,12 @@ from atoll.cli.headline import (
 )
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
+from atoll.cli.summary import has_verdict, is_over, summary
 from atoll.core.settings import SettingsError
 from atoll.launch.overview import looking_at
 from atoll.observe.account import account_in
 from atoll.observe.page import saved
-from atoll.observe.status import LearnerStatus, Status
+from atoll.observe.status import Status
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.watcher import Poll, Watcher, history_of, page_address, watcher_at
 
@@ -130,47 +131,9 @@ def open_page(watcher: Watcher, run: Path) -> None:
         print(f"can't open a browser here; the page is at {address}", file=sys.stderr)
 
 
-def is_over(poll: Poll) -> bool:
-    """Whether the run has ended."""
-    return poll.status.get("phase") == "ended"
-
-
-def _has_verdict(poll: Poll) -> bool:
-    """Whether the run's places have said why its syncer is silent."""
-    return poll.status.get("health", {}).get("state") == "unknown"
-
-
-def summary(poll: Poll, name: str) -> dict[str, Any]:
-    """The document that `--json` prints: the last known status, and whether it is current."""
-    status = poll.status
-    health = status.get("health", {})
-    if not (poll.answers or is_over(poll) or _has_verdict(poll)):
-        health = {**health, "state": "unknown", "why": poll.why}
-    return {
-        **status,
-        "run": name,
-        "answers": poll.answers,
-        "silent_s": round(poll.silent_s, 1),
-        "why_silent": poll.why,
-        "phase": str(status.get("phase", "unknown")),
-        "health": health,
-        "learners": {
-            site: _learner(learner) for site, learner in status.get("learners", {}).items()
-        },
-    }
-
-
-def _learner(learner: LearnerStatus) -> dict[str, Any]:
-    """A learner's status for --json. Its `merged` also counts overwritten and lost tokens, so that
-    name would mislead. The tokens that are still unsettled take its place.
-    """
-    plain = {key: value for key, value in learner.items() if key != "merged"}
-    return plain | {"tokens_since_merge": learner["tokens"] - learner["merged"]}
-
-
 def first_line(poll: Poll, name: str, run: Path) -> str:
     """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
-    if poll.answers or is_over(poll) or (_has_verdict(poll) and not poll.is_store_at_fault):
+    if poll.answers or is_over(poll) or (has_verdict(poll) and not poll.is_store_at_fault):
         # The syncer's advice says RUN where a command needs the run.
         return f"run '{name}' {headline(poll.status)}".replace(" RUN ", f" {as_argument(run)} ")
     if poll.is_store_at_fault:
@@ -192,7 +155,7 @@ def view(poll: Poll, name: str, run: Path) -> Group:
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    if "tally" in poll.status and not (is_over(poll) or _has_verdict(poll)):
+    if "tally" in poll.status and not (is_over(poll) or has_verdict(poll)):
         parts += [truncated(line) for line in figures(poll.status)]
         parts.append(_learners(poll.status))
     return Group(*parts)
