@@ -17,7 +17,6 @@ from ray.train.torch import TorchTrainer, get_device, prepare_model
 from torch import nn
 
 import atoll
-from atoll.protocol.invite import read_invite
 
 BATCH_SIZE = 64
 
@@ -51,7 +50,7 @@ def main() -> None:
     trainer = TorchTrainer(
         train,
         # Pass the invite's contents, because the workers' machines may not have the file.
-        train_loop_config={"invite": read_invite(options.invite), "name": options.name},
+        train_loop_config={"invite": atoll.read_invite(options.invite), "name": options.name},
         scaling_config=ScalingConfig(
             num_workers=options.workers, use_gpu=torch.cuda.is_available()
         ),

@@ -102,11 +102,6 @@ def test_private_name_in_an_adapter_is_found(code: str) -> None:
     assert list(rules.private_names(ast.parse(code), ["join"]))
 
 
-def test_public_names_are_documented() -> None:
-    page = (ROOT / "docs/python.md").read_text(encoding="utf-8")
-    assert [name for name in atoll._PUBLIC if f"`atoll.{name}`" not in page] == []
-
-
 def test_only_the_hooks_import_the_guesses() -> None:
     def imports_guesses(path: Path) -> bool:
         return any(

@@ -23,6 +23,12 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.jobs.site import Site as Site
     from atoll.learner import JoinError as JoinError
     from atoll.learner import Learner as Learner
+    from atoll.learner.data import DataStream as DataStream
+    from atoll.learner.errors import DataError as DataError
+    from atoll.learner.errors import DriverDiedError as DriverDiedError
+    from atoll.learner.errors import LearnerOverError as LearnerOverError
+    from atoll.learner.errors import OptimizerError as OptimizerError
+    from atoll.learner.errors import TrainingOver as TrainingOver
     from atoll.learner.join import join as join
     from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
     from atoll.learner.learning_rate import lr_lambda as lr_lambda
@@ -30,7 +36,9 @@ if TYPE_CHECKING:  # type checkers and editors find the same names here
     from atoll.links import LinkError as LinkError
     from atoll.patching import wrap as wrap
     from atoll.protocol.invite import Invite as Invite
+    from atoll.protocol.invite import read_invite as read_invite
     from atoll.runs.begin import begin as begin
+    from atoll.runs.follow import FollowedRun as FollowedRun
     from atoll.runs.follow import follow as follow
     from atoll.simulator.training.run import Simulation as Simulation
     from atoll.simulator.training.run import simulate as simulate
@@ -46,19 +54,26 @@ _PUBLIC: Final[dict[str, str]] = {
     "Assignment": "atoll.core.job",
     "Curve": "atoll.simulator.training.task",
     "Data": "atoll.core.job",
+    "DataError": "atoll.learner.errors",
+    "DataStream": "atoll.learner.data",
+    "DriverDiedError": "atoll.learner.errors",
     "Failure": "atoll.simulator.training.site",
+    "FollowedRun": "atoll.runs.follow",
     "Invite": "atoll.protocol.invite",
     "Job": "atoll.core.job",
     "JoinError": "atoll.learner",
     "Learner": "atoll.learner",
+    "LearnerOverError": "atoll.learner.errors",
     "Library": "atoll.jobs.library",
     "LinkError": "atoll.links",
+    "OptimizerError": "atoll.learner.errors",
     "RunRules": "atoll.core.job",
     "SimulatedSite": "atoll.simulator.training.site",
     "Simulation": "atoll.simulator.training.run",
     "Site": "atoll.jobs.site",
-    "SiteOptions": "atoll.learner",
+    "SiteOptions": "atoll.learner.site_options",
     "Task": "atoll.simulator.training.task",
+    "TrainingOver": "atoll.learner.errors",
     "Upload": "atoll.simulator.training.site",
     "assign": "atoll.core.job",
     "attach": "atoll.jobs.attach",
@@ -66,10 +81,11 @@ _PUBLIC: Final[dict[str, str]] = {
     "data_of": "atoll.jobs.loaders",
     "follow": "atoll.runs.follow",
     "guess_training": "atoll.guess.training",
-    "join": "atoll.learner",
-    "lr_by_progress": "atoll.learner",
-    "lr_lambda": "atoll.learner",
+    "join": "atoll.learner.join",
+    "lr_by_progress": "atoll.learner.learning_rate",
+    "lr_lambda": "atoll.learner.learning_rate",
     "own_folder": "atoll.jobs.own_files",
+    "read_invite": "atoll.protocol.invite",
     "simulate": "atoll.simulator.training.run",
     "wrap": "atoll.patching",
 }

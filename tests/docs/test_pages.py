@@ -12,6 +12,7 @@ import shlex
 import shutil
 import tomllib
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,6 +31,7 @@ from atoll.cli import build_app
 from atoll.demo.chaos.fault_file import parse_fault_file
 from atoll.demo.file import parse_demo
 from atoll.learner import Learner
+from atoll.runs import begin
 from atoll.runs.run_file import parse
 from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.sites import sites_in
@@ -45,6 +47,7 @@ PAGES = [
 ]
 PAGES.remove(ROOT / "docs/contributing/map.md")  # docstrings
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+FROM_ATOLL = r"from (atoll[\w.]*) import (\w+)"
 OF_OTHERS = {"for", "hf", "python3"}
 """Commands whose options aren't ours."""
 
@@ -86,6 +89,33 @@ def commands() -> Iterator[tuple[str, list[str]]]:
 def test_reference_is_up_to_date() -> None:
     for page, text in write_reference.pages().items():
         assert page.read_text(encoding="utf-8") == text, "run python scripts/write_reference.py"
+
+
+def test_reference_lists_and_explains_exactly_the_public_names() -> None:
+    page = (ROOT / "docs/python.md").read_text()
+    listed = set(re.findall(r"`(atoll\.[\w.]+)`", page.partition("\n## ")[0]))
+    of_adapters = {name for name in listed if name.startswith("atoll.integrations.")}
+    assert listed - of_adapters == {f"atoll.{name}" for name in atoll._PUBLIC}
+    public = [getattr(atoll, name) for name in atoll._PUBLIC]
+    defined = {f"{thing.__module__}.{thing.__name__}" for thing in public}
+    # `make docs` fails if one of these doesn't exist, so this test needn't import JAX.
+    assert set(re.findall(r"^::: (\S+)", page, re.MULTILINE)) == defined | of_adapters
+
+
+def test_type_checkers_see_the_same_public_names() -> None:
+    imported = re.findall(r"from (\S+) import (\w+) as ", inspect.getsource(atoll))
+    assert {name: module for module, name in imported} == atoll._PUBLIC
+
+
+def test_guides_and_examples_only_use_public_names() -> None:
+    reference = ROOT / "docs/python.md"
+    listed = set(re.findall(r"`(atoll\.[\w.]+)`", reference.read_text()))
+    used = set()
+    for file in {ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/**/*.py")}:
+        text = "" if file == reference else file.read_text()
+        used |= {f"{module}.{name}" for module, name in re.findall(FROM_ATOLL, text)}
+        used |= set(re.findall(r"\batoll\.[\w.]+(?=\()", text))
+    assert len(used) > 10 and used <= listed
 
 
 def test_every_public_member_of_a_learner_is_in_the_reference() -> None:
@@ -216,7 +246,8 @@ def test_snippets_in_the_docs_run(
     num_tokens = 0 if page.name == "adapters.md" else 10**6  # its loop goes on until the run ends
     run_file.write_text(run_file_text("mine", free_port(), "127.0.0.1", 1, num_tokens))
     folder = RunFolder(tmp_path / "mine")
-    with served(run_file, folder.root):
+    with served(run_file, folder.root), ExitStack() as at_end:
+        monkeypatch.setattr(begin, "atexit", SimpleNamespace(register=at_end.callback))
         shutil.copy(folder.invite, "run.invite")
         monkeypatch.setenv("ATOLL_INVITE", "run.invite")  # as `atoll up` does
         names = given()
