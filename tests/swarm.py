@@ -2,7 +2,7 @@
 
 The seed decides everything: the settings, the learners and the faults. While faults strike, the
 invariants are checked after every event. Then the faults stop, and every fragment has to be merged
-again within a limited time, with work of every learner. If the sites' data is unlike, no data may
+again within a limited time, with work of every learner. If the sites' data is non-IID, no data may
 ever run far ahead, and the run has to advance again too. Finally the run has to end in order.
 
 Prints the seeds that fail, and a summary. The exit code is 1 if any failed. To repeat a failed run,
@@ -49,7 +49,7 @@ FIRST_WITH_GUESTS = 1_000_000
 FIRST_WITH_PAUSES = 2_000_000
 """The same for evaluations."""
 FIRST_WITH_SHARES = 10_000_000
-"""The same for sites with unlike data."""
+"""The same for sites with non-IID data."""
 FIRST_WITH_THIN_LINKS = 100_000_000
 """The same for links that are thin, lopsided and changing. From here on, odd seeds have them."""
 FIRST_WITH_OWN_WEIGHTS = 200_000_000
@@ -246,7 +246,7 @@ def _with_new_speeds(link: Link, dice: random.Random, slower: float = 1.0) -> Li
 
 
 class OwnData(Payload):
-    """Sites with unlike data: the run file says so, or the syncer has to notice it.
+    """Sites with non-IID data: the run file says so, or the syncer has to notice it.
 
     This checks every merge, with a count of its own. Over any stretch of a fragment's merges, no
     data may get more than two rounds more than its share: from a round behind to a round ahead.
@@ -256,7 +256,7 @@ class OwnData(Payload):
         super().__init__()
         self.dice, self.trusted, self.settings = dice, trusted, settings
         given = {name: dice.choice([1.0, 2.0, 5.0]) for name in trusted}
-        self.run: dict[str, Any] = dice.choice([{}, {}, {"data": "unlike"}, {"shares": given}])
+        self.run: dict[str, Any] = dice.choice([{}, {}, {"data": "non-iid"}, {"shares": given}])
         self.sign = dice.choice(["cosine", "loss"])
         has_plans = dice.random() < 0.5 and "shares" not in self.run
         self.data = {name: dice.choice("xyz") if has_plans else name for name in trusted}

@@ -22,15 +22,15 @@ class Cell:
 
     task: str
     num_sites: int
-    is_alike: bool
+    is_iid: bool
     case: Case
 
     def __str__(self) -> str:
-        return f"{self.task}, {self.num_sites}, {'alike' if self.is_alike else 'unlike'}"
+        return f"{self.task}, {self.num_sites}, {'IID' if self.is_iid else 'non-IID'}"
 
     def rows(self, problem: Problem, site: int) -> Tensor:
         """A site's examples: a random shard, or some of the parts."""
-        if self.is_alike:
+        if self.is_iid:
             order = torch.randperm(len(problem.parts), generator=torch.Generator().manual_seed(0))
             return order[site :: self.num_sites]
         return (problem.parts * self.num_sites // NUM_PARTS == site).nonzero()[:, 0]

@@ -58,7 +58,7 @@ class Row:
 
 
 DIES, WRONG_LABELS = "the last site dies half-way", "half of the last site's labels are random"
-TOLD, NEW = '`data = "unlike"`', '`start = "new"`'
+TOLD, NEW = '`data = "non-iid"`', '`start = "new"`'
 ROWS = (
     Row(Mlp, (5, 5)),
     Row(Mlp, (7, 2, 1)),
@@ -87,7 +87,7 @@ def with_wrong_labels(task: Any, rows: Tensor) -> None:
 
 def together(task: Any, row: Row, split: Split, seed: int) -> Result:
     """The accuracy of a run's model: on all classes, and on those of the site that fares worst."""
-    run_file = {"max_held_s": 150.0, "data": "unlike" if row.special == TOLD else "auto"}
+    run_file = {"max_held_s": 150.0, "data": "non-iid" if row.special == TOLD else "auto"}
     run_file["start"] = "new" if row.special == NEW else "auto"
     sites, config = split.sites(task), task.task(accumulation=1)
     if row.special == DIES:

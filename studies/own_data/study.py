@@ -39,7 +39,7 @@ ROWS: tuple[tuple[str, int, bool, tuple[Case, ...], int], ...] = (
     ("new model", 2, False, ("slow", "away"), 1),
     ("new model", 4, True, ("slow",), 1),
 )
-"""The task, the number of sites, whether their data is alike, the cases, and how many seeds."""
+"""The task, the number of sites, whether their data is IID, the cases, and how many seeds."""
 
 Key = tuple[str, str, str, int]
 """The row, the case, the method and the seed."""
@@ -53,12 +53,12 @@ def task_named(name: str) -> Problem:
 def planned() -> Iterator[tuple[Cell, str, int]]:
     """Every run, with its method and seed. All first seeds come first."""
     for seed in range(3):
-        for name, num_sites, is_alike, cases, num_seeds in ROWS:
+        for name, num_sites, is_iid, cases, num_seeds in ROWS:
             if seed < num_seeds:
-                yield Cell(name, num_sites, is_alike, "equal"), "references", seed
+                yield Cell(name, num_sites, is_iid, "equal"), "references", seed
                 for case in cases:
                     for method in ("before", "defaults"):
-                        yield Cell(name, num_sites, is_alike, case), method, seed
+                        yield Cell(name, num_sites, is_iid, case), method, seed
 
 
 def result_of(cell: Cell, method: str, seed: int) -> dict[str, Any]:
@@ -70,12 +70,12 @@ def result_of(cell: Cell, method: str, seed: int) -> dict[str, Any]:
             return task.task(**changes).alone(seed, 1).score
 
         steps = task.budget_steps // cell.num_sites
-        sites = range(1 if cell.is_alike else cell.num_sites)
+        sites = range(1 if cell.is_iid else cell.num_sites)
         each = [alone(data=cell.rows(task, site), steps=steps) for site in sites]
         return {"untrained": alone(steps=0), "one machine": alone(), "alone": each}
-    run = cell.run(task, seed, run={"data": "alike" if method == "before" else "auto"})
+    run = cell.run(task, seed, run={"data": "iid" if method == "before" else "auto"})
     seconds = round(run.curve.seconds[-1])
-    return {"score": run.curve.score, "unlike": run.status["by_shares"], "seconds": seconds}
+    return {"score": run.curve.score, "is_non_iid": run.status["by_shares"], "seconds": seconds}
 
 
 def stored() -> dict[Key, dict[str, Any]]:
@@ -86,7 +86,7 @@ def stored() -> dict[Key, dict[str, Any]]:
 
 def table() -> str:
     """Each cell has the mean score before and with the defaults, and the share of one machine's
-    gain that the defaults keep. A star means that the data was found to be unlike.
+    gain that the defaults keep. A star means that the data was found to be non-IID.
     """
     results = stored()
 
@@ -94,20 +94,20 @@ def table() -> str:
         return [e for key, e in results.items() if key[:3] == (str(cell), cell.case, method)]
 
     lines = [["task, sites, data", "best site alone", "one machine", *HEADS], ["---"] * 8]
-    for name, num_sites, is_alike, _, _ in ROWS:
-        row, digits = Cell(name, num_sites, is_alike, "equal"), TASKS[name].digits
+    for name, num_sites, is_iid, _, _ in ROWS:
+        row, digits = Cell(name, num_sites, is_iid, "equal"), TASKS[name].digits
         if not (references := runs(row, "references")):
             continue
         start, goal = (fmean(e[key] for e in references) for key in ("untrained", "one machine"))
         best = fmean((max if goal > start else min)(e["alone"]) for e in references)
         lines.append([str(row), f"{best:.{digits}f}", f"{goal:.{digits}f}"])
         for case in CASES:
-            cell, text = Cell(name, num_sites, is_alike, case), ""
+            cell, text = Cell(name, num_sites, is_iid, case), ""
             if found := runs(cell, "defaults"):
                 before = runs(cell, "before")[: len(found)]
                 old, new = (fmean(e["score"] for e in of) for of in (before, found))
-                star = "\\*" * any(each["unlike"] for each in found)
-                kept = f" ({(new - start) / (goal - start):.0%})" * (not is_alike)
+                star = "\\*" * any(each["is_non_iid"] for each in found)
+                kept = f" ({(new - start) / (goal - start):.0%})" * (not is_iid)
                 text = f"{old:.{digits}f} → **{new:.{digits}f}**{star}{kept}"
             lines[-1].append(text)
     return "\n".join(f"| {' | '.join(line)} |" for line in lines if any(line[3:]))
@@ -119,7 +119,7 @@ def main() -> None:
     )
     parser.add_argument("--table", action="store_true", help="only print the stored results")
     parser.add_argument(
-        "--only", default="", help="a pattern for runs such as 'GAN, 2, alike, equal, defaults, 0'"
+        "--only", default="", help="a pattern for runs such as 'GAN, 2, IID, equal, defaults, 0'"
     )
     arguments = parser.parse_args()
     torch.set_num_threads(1)

@@ -121,7 +121,7 @@ def survivor(factor: float) -> Maker:
     def make(task: Any, seed: int) -> Simulation:
         scaled = replace(task, loop="trainer", schedule=lambda at: factor * task.schedule(at))
         sites = [SITE] + [replace(SITE, failures=[atoll.Failure("killed", 10)])] * 3
-        settings = {"run": {"data": "alike"}}
+        settings = {"run": {"data": "iid"}}
         return atoll.simulate(scaled, sites, settings=settings, seed=seed, num_scores=1)
 
     return make

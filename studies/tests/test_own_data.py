@@ -27,15 +27,15 @@ def task(monkeypatch: pytest.MonkeyPatch) -> Classifier:
 @pytest.mark.slow
 def test_labels_of_a_slow_site_are_learned(task: Classifier) -> None:
     cell = Cell(task.name, 2, False, "slow")
-    before, now = cell.run(task, 0, run={"data": "alike"}), cell.run(task, 0)
+    before, now = cell.run(task, 0, run={"data": "iid"}), cell.run(task, 0)
     assert before.curve.score < 70 < 80 < now.curve.score
 
 
 @pytest.mark.slow
-def test_alike_data_is_learned_as_well_as_before(task: Classifier) -> None:
+def test_iid_data_is_learned_as_well_as_before(task: Classifier) -> None:
     cell = Cell(task.name, 2, True, "slow")
     run = cell.run(task, 0)
-    assert run.curve.score > cell.run(task, 0, run={"data": "alike"}).curve.score - 1.5
+    assert run.curve.score > cell.run(task, 0, run={"data": "iid"}).curve.score - 1.5
     assert not run.status["by_shares"]
 
 

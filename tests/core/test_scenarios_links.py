@@ -234,7 +234,7 @@ def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None
 def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
     sites: list[Link | Island] = [*[NEAR] * 7, link(100)]
     assert period(start(8e9, sites, 2000).go(20.0)) <= 12
-    assert period(start(8e9, sites, 2000, data="unlike").go(20.0)) == 204
+    assert period(start(8e9, sites, 2000, data="non-iid").go(20.0)) == 204
 
 
 @pytest.mark.slow

@@ -55,7 +55,7 @@ def assert_one_curve(folder: Path, tag: str, length: int) -> None:
 def test_trl_adds_up_the_sites_epochs_and_saves_the_merged_adapter(run: Run) -> None:
     pytest.importorskip("trl")
     # Neither can finish alone, and the run doesn't grow if one of them is slower.
-    base, sites = tiny_gpt2(run.begin(K="2", data="alike").home), []
+    base, sites = tiny_gpt2(run.begin(K="2", data="iid").home), []
     for name, text in TEXTS.items():
         write_rows(run.home / name / "train.json", text, 400)
         write_rows(run.home / name / "test.json", text, 4)

@@ -59,7 +59,7 @@ def test_shares_can_be_set_later(prepared: tuple[RunFolder, SyncerSettings]) -> 
     plain = to_plain(run_file)
     own = {"dataset_items": 0, "lease_items": 0}
     folder.begin(parse(plain := {**plain, "run": plain["run"] | own}))
-    changed = parse({**plain, "run": plain["run"] | {"data": "unlike", "shares": {"site-a": 3}}})
+    changed = parse({**plain, "run": plain["run"] | {"data": "non-iid", "shares": {"site-a": 3}}})
     assert folder.resume(changed) == changed == read_run_file(folder.resolved)
 
 

@@ -32,7 +32,7 @@ SMALL = {"run": {"run": "x", "budget_tokens": 100}}
         ({"run": {"run": "my run", "budget_tokens": 1}}, "run name 'my run': use 1 to 64 letters"),
         ({"run": {"run": "x", "budget_tokens": 1, "budget_steps": 1}}, "budget_steps = 1 are set"),
         ({"run": {"run": ""}}, "run name '': use 1 to 64 letters"),
-        ({"run": {"run": "x", "data": "mine"}}, "use one of auto, same, own, alike, unlike"),
+        ({"run": {"run": "x", "data": "mine"}}, "use one of auto, same, own, iid, non-iid"),
         ({"run": {"run": "x", "start": "old"}}, "use one of auto, new, pretrained"),
         ({"protocol": {"K": 9}}, "set K to at most 3"),
         ({"uplink": "int3"}, "bf16"),

@@ -1,4 +1,4 @@
-"""A real syncer notices unlike data, and training that needs mild outer steps."""
+"""A real syncer notices non-IID data, and training that needs mild outer steps."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
         port = service.address.port
         a, b = begun(port, layout=layout), Client(port, "b", layout=layout)
         b.hello()
-        assert "data is alike" in a.http.status()["counting"]
+        assert "data is IID" in a.http.status()["counting"]
         for version in range(18):
             through = a.tokens
             a.train(2)

@@ -72,7 +72,7 @@ def test_honest_work_is_merged_unchanged(num: int, agreement: float) -> None:
     assert judged({f"site-{n}": work(n, 1 + n / 10, agreement) for n in range(num)}) == mean_of(num)
 
 
-def test_sites_with_unlike_data_are_all_merged() -> None:
+def test_sites_with_non_iid_data_are_all_merged() -> None:
     """For example, a site with only cats and one with only dogs."""
     ones = {"cats": work(0, 1.0, 0.0), "dogs": work(1, 1.0, 0.0), "cows": work(2, 1.0, 0.0)}
     verdict = judged({**ones, "dogs": ones["dogs"] - 0.3 * ones["cats"]})

@@ -22,7 +22,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.core.events import RecordRecovered
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.length import EDITS
 from atoll.core.syncer.state import Fragment, new_state
 from atoll.learner.run_terms import terms_from
@@ -156,6 +158,17 @@ def test_run_of_an_unpublished_format_is_refused_by_name(tmp_path: Path, file: s
 def test_run_file_of_an_older_version_can_be_read(version: str) -> None:
     """A run's folder lists every setting, so renaming one would stop it from resuming."""
     assert read_run_file(KEPT / version / "run.toml").name == RUN
+
+
+@pytest.mark.parametrize(("old", "new"), [("alike", "iid"), ("unlike", "non-iid")])
+def test_settings_keep_their_old_names(old: str, new: str) -> None:
+    assert parse({"run": {"run": "r", "data": old}}).run.data == new
+
+
+def test_log_of_0_5_still_says_that_the_data_is_not_iid() -> None:
+    core = SyncerCore(ProtocolSettings(), RunSettings("r", "l"), 1)
+    core.handle(0.0, RecordRecovered(1, "unlike", (("why", "a sign"), ("extra", "0"))))
+    assert core.status()["by_shares"]
 
 
 def test_learner_ignores_a_new_setting() -> None:

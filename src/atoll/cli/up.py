@@ -74,8 +74,8 @@ def up(
         str,
         typer.Option(
             metavar="KIND",
-            help="`own` if each site has its own data, so that their epochs add up. Also `alike` "
-            "or `unlike`, for own data of one kind or of several, and `same`.",
+            help="`own` if each site has its own data, so that their epochs add up. Also `iid` "
+            "or `non-iid`, for own data of one kind or of several, and `same`.",
         ),
     ] = "",
     allow_duplicate_work: Annotated[

@@ -35,8 +35,8 @@ def names_for_users(kind: Any) -> tuple[str, ...]:
 
 
 Receipt = Literal["overwrite", "keep"]
-Likeness = Literal["auto", "alike", "unlike"]
-DataSetting = Literal["auto", "same", "own", "alike", "unlike"]
+Distribution = Literal["auto", "iid", "non-iid"]
+DataSetting = Literal["auto", "same", "own", "iid", "non-iid"]
 Training = Literal["supervised", "reinforcement"]
 StartSetting = Literal["auto", "new", "pretrained"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
@@ -226,14 +226,15 @@ class RunSettings:
     num_streams: int = 0
     """How many data streams your own loops share with `learner.streams`; 0: none."""
     data: DataSetting = "auto"
-    """`own` if each site has its own data, so that their epochs add up. `alike` and `unlike` also
-    say whether that data is of one kind: unlike data counts by shares, whatever a site's speed.
+    """`own` if each site has its own data, so that their epochs add up. `iid` and `non-iid` also
+    say whether that data is of one kind: non-IID data counts by shares, whatever a site's speed.
     `same` if all sites have the same, even if it looks different to Atoll."""
     shares: dict[str, float] = field(default_factory=dict, hash=False)
-    """The share of each site's data, as in `{ a = 3, b = 1 }`; 1 for other sites. Implies `unlike`.
-    By default, shares follow the data's size if that is known, and are otherwise equal."""
+    """The share of each site's data, as in `{ a = 3, b = 1 }`; 1 for other sites. Implies
+    `non-iid`. By default, shares follow the data's size if that is known, and are otherwise
+    equal."""
     max_held_s: float = 3600.0
-    """With unlike data, the run ends if the model has had to wait this long for a site. It is also
+    """With non-IID data, the run ends if the model has had to wait this long for a site. It is also
     the longest that a site may take to evaluate or save, or for its first steps."""
     patience_s: float = 1800.0
     """A site is stopped if it has taken no step for this long, or none of its work was merged. Slow
@@ -291,18 +292,18 @@ class RunSettings:
         return self.dataset_items or self.num_streams
 
     @property
-    def likeness(self) -> Likeness:
+    def distribution(self) -> Distribution:
         """`data`, unless other settings answer the question."""
         if self.shared_items:
-            return "alike"
-        if self.shares or self.data == "unlike":
-            return "unlike"
-        return "alike" if self.data in ("same", "alike") else "auto"
+            return "iid"
+        if self.shares or self.data == "non-iid":
+            return "non-iid"
+        return "iid" if self.data in ("same", "iid") else "auto"
 
     @property
     def has_own_data(self) -> bool:
         """Whether the user has said that no two sites read the same."""
-        return self.data == "own" or self.likeness == "unlike"
+        return self.data == "own" or self.distribution == "non-iid"
 
     @property
     def data_rule(self) -> Literal["auto", "own", "same"]:
@@ -454,11 +455,11 @@ def _check_run(run: RunSettings) -> None:
                 f"shares has {name!r} = {share!r}: use a site's name and a number above 0, as in "
                 "shares = { a = 3, b = 1 }"
             )
-    says_unlike = bool(run.shares) or run.data == "unlike"
-    says_alike = run.data in ("same", "alike") or run.likeness == "alike"
-    if says_unlike and says_alike:
+    says_non_iid = bool(run.shares) or run.data == "non-iid"
+    says_iid = run.data in ("same", "iid") or run.distribution == "iid"
+    if says_non_iid and says_iid:
         other = "dataset_items or num_streams" if run.shared_items else f'data = "{run.data}"'
-        own = "shares" if run.shares else 'data = "unlike"'
+        own = "shares" if run.shares else 'data = "non-iid"'
         raise SettingsError(f"{own} is for sites with data of their own: remove it, or {other}")
     if run.dataset_items and run.num_streams:
         raise SettingsError("dataset_items and num_streams are both set: use only one of them")

@@ -63,7 +63,7 @@ class DemoFile:
         from atoll.demo.trainer.data import load_sources  # deferred, because it imports torch
 
         train, run = self.train, self.syncer.run
-        if run.dataset_items or run.likeness == "unlike":
+        if run.dataset_items or run.distribution == "non-iid":
             return self.syncer
         num_items = len(load_sources(train.data, train.model.context).train)
         usual = lease_size(num_items, train.batch_size, self.syncer.protocol.M)

@@ -13,7 +13,7 @@ UNDER_UP = {
     r"atoll remove RUN ([\w-]+)": r"{repeat} without \1",
     r"start a new run with `atoll init FOLDER`": "start a new run with --new",
     r"--steps on the command line that creates it, or budget_steps in its run file": "add --steps",
-    r'set data = "(own|same|alike)" under \[run\](, and restart the syncer)?': (
+    r'set data = "(own|same|iid)" under \[run\](, and restart the syncer)?': (
         r'add `--data \1` (in a run file: data = "\1" under [run])'
     ),
     r"set allow_duplicate_work = true under \[run\], and restart the syncer": (

@@ -12,10 +12,12 @@ from atoll.protocol import WireError
 
 PROTOCOL = 10
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
-FORMAT = 13
-"""The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if
-older files can no longer be read.
+FORMAT = 14
+"""The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an
+older Atoll could no longer read them.
 """
+OLDEST_FORMAT = 13
+"""That of Atoll 0.3 to 0.5. See `old_names.py`."""
 
 PROTOCOL_HEADER = "Atoll-Protocol"
 """In every request: the client's protocol version."""
@@ -101,9 +103,9 @@ class Formatted(msgspec.Struct):
     format: int
 
 
-def other_format(file_format: int) -> str:
+def other_format(file_format: int, oldest: int = OLDEST_FORMAT) -> str:
     """Why a file with this format is refused, and what to do; empty if it is accepted."""
-    if file_format == FORMAT:
+    if oldest <= file_format <= FORMAT:
         return ""
     return (
         f"was written by another version of Atoll (format {file_format}; this version uses "

@@ -62,7 +62,7 @@ run = "{run}"
 {budget}
 # With "own", each site has its own data, and their epochs add up. If they have different kinds of
 # data, each counts by its share, whatever the site's speed. Atoll notices that by itself, but
-# "alike" or "unlike" in place of "own" is safer if you know.
+# "iid" or "non-iid" in place of "own" is safer if you know.
 # data = "auto"
 
 [protocol]

@@ -15,6 +15,7 @@ from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.length import Length, WholeLoops
 from atoll.core.syncer.state import Fragment, SyncerState
 from atoll.merger import machine
+from atoll.protocol.old_names import with_todays_names
 from atoll.protocol.records import unpack
 from atoll.store.log.entries import Chosen, Decided, NewVersion
 from atoll.store.log.reader import Recovered
@@ -119,7 +120,8 @@ class _LengthIn05(msgspec.Struct):
 
 def state_in(snapshot: bytes) -> SyncerState:
     """The core's state in a snapshot of this version, or of an earlier one."""
-    state: SyncerState = unpack("SyncerState", snapshot)
+    plain = with_todays_names(msgspec.msgpack.decode(snapshot), SyncerState)
+    state: SyncerState = unpack("SyncerState", msgspec.msgpack.encode(plain))
     old = msgspec.msgpack.decode(snapshot, type=_LengthIn05)
     if old.length is not None:
         return state

@@ -23,7 +23,7 @@ It applies these rules in order:
 
 So a trusted learner that sends nonsense only changes the model by about its share.
 
-If the sites' data is unlike (`core/syncer/shares.py`), honest work does oppose that of the others.
+If the sites' data is non-IID (`core/syncer/shares.py`), honest work does oppose that of the others.
 Rule 3 is then off, and rule 5 only applies to work that is still too strong after the core has
 scaled it.
 

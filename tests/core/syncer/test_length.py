@@ -95,7 +95,7 @@ def begun(job: Job, **run: Any) -> Run:
         (NAMED_DESERTS, {}),
         (epochs_of("", 400, source="y"), {}),
         (DESERTS, {"data": "own"}),
-        (DESERTS, {"data": "alike"}),
+        (DESERTS, {"data": "iid"}),
         (DESERTS, {"shares": {"a": 2.0}}),
     ],
 )

@@ -185,9 +185,9 @@ def test_short_run_ends_without_a_site_that_never_comes() -> None:
     ("other", "run", "rows"),
     [
         (loop(digest="other"), {}, 32),
-        (loop(digest=""), {"data": "alike"}, 16),
+        (loop(digest=""), {"data": "iid"}, 16),
         (loop(digest="other"), {"data": "same"}, 16),
-        (PLAN, {"data": "unlike"}, 32),
+        (PLAN, {"data": "non-iid"}, 32),
         (loop(least_rows=32), {"allow_duplicate_work": True}, 32),
     ],
 )

@@ -173,7 +173,7 @@ def test_status_explains_how_to_continue_after_all_learners_left() -> None:
     assert "restart the sites, or end the run" in syncer.core.status()["waiting"]
 
 
-@pytest.mark.parametrize("data", ["alike", "unlike"])
+@pytest.mark.parametrize("data", ["iid", "non-iid"])
 @pytest.mark.parametrize("is_done", [True, False])
 def test_run_is_deserted_once_all_sites_have_left_on_purpose(data: str, is_done: bool) -> None:
     syncer = HandSyncer("a", "b", run={"data": data})

@@ -153,10 +153,10 @@ def test_restarted_syncer_keeps_the_factor(num_sites: int, expected: float) -> N
 
 
 @pytest.mark.parametrize(("paces_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])
-def test_unlike_data_is_scaled_by_the_weight_of_its_steps(
+def test_non_iid_data_is_scaled_by_the_weight_of_its_steps(
     paces_s: tuple[float, ...], expected: float
 ) -> None:
-    run, _ = started(*paces_s, data="unlike")
+    run, _ = started(*paces_s, data="non-iid")
     assert factor(run.go(40)) == expected
 
 

@@ -1,4 +1,4 @@
-"""With unlike data, each site's data counts by its share, whatever its speed."""
+"""With non-IID data, each site's data counts by its share, whatever its speed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from atoll.core.settings import RunSettings, SettingsError
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
-UNLIKE = {"data": "unlike"}
+NON_IID = {"data": "non-iid"}
 STEPS = {"budget_tokens": 0, "budget_steps": 600}
 
 
@@ -85,7 +85,7 @@ def joins_late(run: Run, name: str, at_s: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("pace_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
 def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
-    run, loops = started(1, pace_s, **UNLIKE)
+    run, loops = started(1, pace_s, **NON_IID)
     loops.batches["b"] = batch
     run.go(200 * pace_s)
     assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
@@ -95,14 +95,14 @@ def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
 
 @pytest.mark.slow
 def test_at_equal_speeds_shares_give_the_plain_mean() -> None:
-    (ours, by_shares), (theirs, by_tokens) = started(1, 1, 1, **UNLIKE), started(1, 1, 1)
+    (ours, by_shares), (theirs, by_tokens) = started(1, 1, 1, **NON_IID), started(1, 1, 1)
     ours.go(200), theirs.go(200)
     assert by_shares.moved == pytest.approx(by_tokens.moved, rel=0.01)
 
 
 @pytest.mark.slow
 def test_site_that_misses_rounds_keeps_its_share() -> None:
-    run, loops = started(1, 1, **UNLIKE)
+    run, loops = started(1, 1, **NON_IID)
     run["b"].island = replace(run["b"].island, link=replace(run["b"].island.link, bulk_s=7.0))
     run.go(600)
     assert run.share_of_rounds("b") < 0.7
@@ -112,7 +112,7 @@ def test_site_that_misses_rounds_keeps_its_share() -> None:
 @pytest.mark.slow
 def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
     for given, ratio in (({}, 3), ({"b": 2.0}, 0.5)):
-        run, loops = started(1, 2, shares=given, **UNLIKE)
+        run, loops = started(1, 2, shares=given, **NON_IID)
         loops.plans = {"a": reading("x", 900), "b": reading("y", 300)}
         run.go(900)
         assert loops.moved["a"] / loops.moved["b"] == pytest.approx(ratio, rel=0.1)
@@ -120,7 +120,7 @@ def test_shares_follow_the_run_file_or_else_the_sizes() -> None:
 
 @pytest.mark.slow
 def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -> None:
-    run, loops = started(1, 1, 1, **UNLIKE)
+    run, loops = started(1, 1, 1, **NON_IID)
     loops.plans = {name: reading("cats" if name < "c" else "dogs", 9) for name in "abc"}
     run.go(200)
     run["a"].kill()
@@ -131,7 +131,7 @@ def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -
 
 @pytest.mark.slow
 def test_guest_has_no_share_whatever_it_claims() -> None:
-    run, loops = started(1, 2, 0.5, **UNLIKE)
+    run, loops = started(1, 2, 0.5, **NON_IID)
     run["c"].island, run["c"].boast = replace(run["c"].island, is_guest=True), 50
     loops.plans["c"] = reading("all", 10**12)
     orders: list[Any] = []
@@ -152,7 +152,7 @@ def test_guest_has_no_share_whatever_it_claims() -> None:
 
 @pytest.mark.slow
 def test_run_is_as_long_as_its_slowest_data_needs() -> None:
-    run, loops = started(1, 6, **UNLIKE, budget_tokens=0)
+    run, loops = started(1, 6, **NON_IID, budget_tokens=0)
     loops.plans = {name: reading(name, 50, epochs=3) for name in "ab"}
     seen = ended(run)["seen"]
     assert seen["b"]["passes"] == pytest.approx(3, rel=0.1)
@@ -161,7 +161,7 @@ def test_run_is_as_long_as_its_slowest_data_needs() -> None:
 
 @pytest.mark.parametrize("how", ["kill", "leave"])
 def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> None:
-    run, loops = started(1, 1, **UNLIKE, **STEPS, max_held_s=300.0)
+    run, loops = started(1, 1, **NON_IID, **STEPS, max_held_s=300.0)
     run.go(100)
     getattr(run["b"], how)()
     run.go(200)
@@ -175,7 +175,7 @@ def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> Non
 @pytest.mark.slow
 def test_nothing_counts_once_a_site_is_known_to_be_away() -> None:
     """Not even a round's lead, which grows with the rounds and would restart `max_held_s`."""
-    run, loops = started(1, 1, **UNLIKE)
+    run, loops = started(1, 1, **NON_IID)
     run.go(100)["b"].kill()
     run.until(lambda: bool(run.syncer.status()["away"]))
     before = loops.moved["a"]
@@ -186,7 +186,7 @@ def test_nothing_counts_once_a_site_is_known_to_be_away() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("run_file", "ratio"), [({}, 16), ({"shares": {"b": 1.0}}, 1)])
 def test_high_loss_gives_more_say_up_to_a_limit(run_file: dict[str, Any], ratio: float) -> None:
-    run, loops = started(1, 1, **UNLIKE, **run_file)
+    run, loops = started(1, 1, **NON_IID, **run_file)
     loops.loss = lambda name: {"a": 0.1, "b": 5.0}[name] + 1e-6 * run.now_s
     run.go(50)
     before = dict(loops.moved)
@@ -227,7 +227,7 @@ def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
 
 @pytest.mark.slow
 def test_retiring_the_site_lets_the_run_go_on() -> None:
-    run, _ = started(1, 1, **UNLIKE, **STEPS)
+    run, _ = started(1, 1, **NON_IID, **STEPS)
     run.go(100)
     run["b"].kill()
     run.go(200)
@@ -251,14 +251,14 @@ def test_restarts_of_the_syncer_let_nobody_run_ahead() -> None:
 @pytest.mark.slow
 def test_new_site_only_replaces_one_with_the_same_data() -> None:
     for data, missing in (("dogs", []), ("fish", ["b"])):
-        run, loops = started(1, 1, 1, M=2, **UNLIKE)
+        run, loops = started(1, 1, 1, M=2, **NON_IID)
         loops.plans = {"b": reading("dogs"), "c": reading(data)}
         joins_late(run, "c", 300)
         run.go(50)["b"].kill()
         assert [*run.go(300).syncer.state.missing] == missing
 
 
-def test_with_alike_data_nothing_is_held() -> None:
+def test_with_iid_data_nothing_is_held() -> None:
     run, loops = started(1, 1)
     loops.cosine = 0.0
     run.go(100)
@@ -295,17 +295,17 @@ def test_run_grows_so_that_a_late_site_with_declared_data_gets_its_share(declare
     assert status["seen"]["b"]["counted"] == pytest.approx(300 if declared else 150, rel=0.1)
 
 
-# ---------------------------------------------------------------- alike or not
+# ---------------------------------------------------------------- IID or not
 
 
-def is_found_unlike(loss: Callable[[str, float], float], cosine: float = 0.0, **more: Any) -> bool:
+def is_found_non_iid(loss: Callable[[str, float], float], cosine: float = 0.0, **more: Any) -> bool:
     """`loss` gives a site's expected loss at some time. b is six times slower."""
     run, loops = started(1, 6, **STEPS, **more.get("run", {}))
     dice = random.Random(0)
     loops.cosine, loops.plans = cosine, more.get("plans", {})
     loops.loss = lambda name: dice.gauss(loss(name, run.now_s), more.get("noise", 0.1))
     status = run.go(400).syncer.status()
-    assert ("is unlike" in status["counting"]) == status["by_shares"]
+    assert ("is non-IID" in status["counting"]) == status["by_shares"]
     return bool(status["by_shares"])
 
 
@@ -314,32 +314,32 @@ def far_apart(name: str, _: float) -> float:
 
 
 @pytest.mark.slow
-def test_signs_of_unlike_data() -> None:
-    assert is_found_unlike(far_apart)
-    assert is_found_unlike(lambda name, _: {"a": 3.0, "b": 2.4}[name])
-    assert is_found_unlike(lambda *_: 1.0, cosine=-0.1)
+def test_signs_of_non_iid_data() -> None:
+    assert is_found_non_iid(far_apart)
+    assert is_found_non_iid(lambda name, _: {"a": 3.0, "b": 2.4}[name])
+    assert is_found_non_iid(lambda *_: 1.0, cosine=-0.1)
 
 
 @pytest.mark.slow
 def test_noise_lag_and_learning_by_heart_are_no_signs() -> None:
-    assert not is_found_unlike(lambda *_: 3.0, noise=1.0)
-    assert not is_found_unlike(lambda name, at_s: 9 * math.exp((15 * (name == "b") - at_s) / 30))
-    assert not is_found_unlike(lambda name, at_s: float(name == "b" or at_s < 200))
+    assert not is_found_non_iid(lambda *_: 3.0, noise=1.0)
+    assert not is_found_non_iid(lambda name, at_s: 9 * math.exp((15 * (name == "b") - at_s) / 30))
+    assert not is_found_non_iid(lambda name, at_s: float(name == "b" or at_s < 200))
 
 
 @pytest.mark.slow
 def test_fingerprints_leases_and_the_run_file_overrule_the_signs() -> None:
-    assert not is_found_unlike(far_apart, plans=dict.fromkeys("ab", reading("same")))
-    assert not is_found_unlike(far_apart, run={"dataset_items": 500, "lease_items": 50})
-    assert not is_found_unlike(far_apart, run={"data": "alike"})
+    assert not is_found_non_iid(far_apart, plans=dict.fromkeys("ab", reading("same")))
+    assert not is_found_non_iid(far_apart, run={"dataset_items": 500, "lease_items": 50})
+    assert not is_found_non_iid(far_apart, run={"data": "iid"})
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
         {"shares": {"a": 0.0}},
-        {"shares": {"a": 1.0}, "data": "alike"},
-        {"data": "unlike", "num_streams": 4},
+        {"shares": {"a": 1.0}, "data": "iid"},
+        {"data": "non-iid", "num_streams": 4},
         {"max_held_s": 0.0},
     ],
 )

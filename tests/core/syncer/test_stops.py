@@ -72,9 +72,9 @@ def test_reinforcement_learning_and_commands_that_name_other_data_go_on() -> Non
     assert not refusals(with_data(NO_LOADER, source="a"), with_data(NO_LOADER, source="b"))
 
 
-@pytest.mark.parametrize("run", [{}, {"data": "own"}, {"data": "unlike"}, {"data": "alike"}])
+@pytest.mark.parametrize("run", [{}, {"data": "own"}, {"data": "non-iid"}, {"data": "iid"}])
 def test_loops_of_different_lengths_only_go_on_with_data_of_one_kind(run: dict[str, str]) -> None:
     short = replace(with_data(SINGLE_ROWS, num_rows=200, digest="moors"), steps=200)
     said = refusals(SINGLE_ROWS, short, **run)  # type: ignore[arg-type]
-    assert len(said) == (0 if run == {"data": "alike"} else 2)
+    assert len(said) == (0 if run == {"data": "iid"} else 2)
     assert all("--steps 1000" in why for why in said)

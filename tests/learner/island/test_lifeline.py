@@ -32,9 +32,7 @@ def test_stuck_processes_exit_when_one_dies(islands: Islands, killed: int) -> No
     assert islands.logs().count("has lost process") == 2
 
 
-@pytest.mark.parametrize(
-    "islands", [{"run": {"budget_tokens": 800, "data": "alike"}}], indirect=True
-)
+@pytest.mark.parametrize("islands", [{"run": {"budget_tokens": 800, "data": "iid"}}], indirect=True)
 @pytest.mark.parametrize("how", ["saves", "closes", "exits"])
 def test_first_process_may_take_long_to_save(islands: Islands, how: str) -> None:
     islands.start_each([str(STUCK), str(islands.home / "run.invite"), how], "ann", 2)

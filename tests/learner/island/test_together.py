@@ -113,7 +113,7 @@ def test_processes_of_a_learner_share_one_stream(islands: Islands) -> None:
 
 
 @pytest.mark.parametrize(
-    "islands", [{"run": {"budget_tokens": 2000, "data": "alike"}}], indirect=True
+    "islands", [{"run": {"budget_tokens": 2000, "data": "iid"}}], indirect=True
 )
 @pytest.mark.slow
 def test_every_process_has_the_final_parameters(islands: Islands) -> None:

@@ -25,7 +25,7 @@ this round from a's side.
     timing.py    how long a round is    with pacing.py and ../pace.py (what the links need)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
-    shares.py    whose data counts      with likeness.py (whether the sites' data is alike)
+    shares.py    whose data counts      with iid.py (whether the sites' data is IID)
     scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
     length.py    how long the run is    with stalls.py (it ends even if nothing is trained)

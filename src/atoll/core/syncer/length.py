@@ -158,7 +158,7 @@ class Length:
     checkpoint: Plan = field(default_factory=Plan)
     """The plan of the site that has loaded it."""
     extra: int = 0
-    """How much longer the run is: for unlike data that was behind, or loops that began again."""
+    """How much longer the run is: for non-IID data that was behind, or loops that began again."""
     has_whole_loops: bool = False
     loops: WholeLoops = field(default_factory=WholeLoops)
 

@@ -17,7 +17,7 @@ data keep their whole batches.
 are stopped when the second one joins. Only then is it known that they have the same data. Marks
 don't help a loop that reads a stream: each site would read its beginning.
 
-**Unlike data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
+**Non-IID data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
 So loops of different lengths over different data are stopped too. If their speeds differ instead,
 the run fails at its end.
 
@@ -82,12 +82,12 @@ LONG_LOOPS = (
 UNEVEN_LOOPS = (
     "{} and {} have different data, and their loops have {:,} and {:,} steps. Once the shorter one "
     "has ended, the model would forget its data. If the data is of one kind, like the shards of a "
-    'corpus, set data = "alike" under [run], and restart the syncer. Otherwise '
-    f"{LONG_LOOPS}: --steps {{}} --data unlike"
+    'corpus, set data = "iid" under [run], and restart the syncer. Otherwise '
+    f"{LONG_LOOPS}: --steps {{}} --data non-iid"
 )
 DROPPED_WORK = (
-    "only {:.0%} of the training is in the model, because the sites' data is unlike, and one loop "
-    f"was faster than another. For a better model, {LONG_LOOPS}: --steps N --data unlike"
+    "only {:.0%} of the training is in the model, because the sites' data is non-IID, and one loop "
+    f"was faster than another. For a better model, {LONG_LOOPS}: --steps N --data non-iid"
 )
 
 
@@ -121,7 +121,7 @@ def why_not_beside(
         if reason and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
             return reason
         lengths = other.job.steps, plan.job.steps
-        if is_own and run.likeness != "alike" and max(lengths) > UNEVEN * min(lengths) > 0:
+        if is_own and run.distribution != "iid" and max(lengths) > UNEVEN * min(lengths) > 0:
             return Reason("uneven", UNEVEN_LOOPS.format(other_name, name, *lengths, total(lengths)))
     return None
 
@@ -251,8 +251,8 @@ def _num_expected(state: SyncerState, settings: ProtocolSettings, run: RunSettin
 def _can_slice(plans: Sequence[Plan], run: RunSettings) -> bool:
     if not all(plan.assignment.batch == "sliced" for plan in plans):
         return False
-    if run.likeness != "auto":
-        return run.likeness == "alike"
+    if run.distribution != "auto":
+        return run.distribution == "iid"
     data = [plan.job.data for plan in plans]
     is_trusted = run.data_rule != "own" or all(each.is_comparable for each in data)
     return is_trusted and len({(each.num_rows, each.key) for each in data}) == 1

@@ -364,10 +364,10 @@ class Members:
         if length > length_before and state.phase == ENDED:
             self._phases.reopen(f"{name}'s config has become longer")
         if shares.sharing(state, self.run) and not had_shares:
-            self.out.note("unlike", shares.choice(state, self.run))
+            self.out.note("non-iid", shares.choice(state, self.run))
         is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
         if is_expected and shares.are_in_force(state, self.run):
-            self._rounds.make_up_for_shares(state.unlike_why)
+            self._rounds.make_up_for_shares(state.non_iid_why)
         if member.plan is not None:
             self._warn_about_config(member, member.plan, plan_before)
 
@@ -474,7 +474,7 @@ class Members:
         why = member.said.leaving
         if member.name in self.state.guests:  # or it could pass for Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
-        # Unlike data is still needed, even if its site thinks that it is done.
+        # Non-IID data is still needed, even if its site thinks that it is done.
         has_share = shares.are_in_force(self.state, self.run) and member.name in self.state.sites
         is_missed = not member.said.is_done or (has_share and self.state.phase == TRAINING)
         self._depart(member, LEFT, why, self.state.now_s, missing=why if is_missed else "")

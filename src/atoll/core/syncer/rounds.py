@@ -461,13 +461,13 @@ class Rounds:
         self.call_due()
 
     def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
-        """Look for signs of unlike data, and end a run whose model has been held for too long."""
+        """Look for signs of non-IID data, and end a run whose model has been held for too long."""
         state, run = self.state, self.run
         if shares.is_open(state, run):
             sign = shares.watch(state, run, event.cosines)
             if sign:
                 self.make_up_for_shares(sign)
-                self.out.note("unlike", shares.choice(state, run))
+                self.out.note("non-iid", shares.choice(state, run))
         is_held = not any(work.counts for work in merge.contributions if not work.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
         if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
@@ -476,12 +476,12 @@ class Rounds:
             state.stop_why = f"the data of {who} was missing for {run.max_held_s:g} s"
 
     def make_up_for_shares(self, why: str) -> None:
-        """Record why the data is unlike, and lengthen the run if some of it is behind."""
+        """Record why the data is non-IID, and lengthen the run if some of it is behind."""
         state, before = self.state, self.state.length.total(self.run)
         extra = shares.extra(state, self.settings, self.run)
-        if (why, extra) != (state.unlike_why, state.length.extra):
+        if (why, extra) != (state.non_iid_why, state.length.extra):
             fields = {"why": why, "extra": str(extra)}
-            self.out.record("unlike", fields, Reason("unlike", why), wait=False)
+            self.out.record("non-iid", fields, Reason("non-iid", why), wait=False)
         length = state.length.total(self.run)
         if length != before:
             shown = f"{state.length.in_config_steps(length, self.run):,} {self.run.unit}"

@@ -20,8 +20,8 @@ A site's b is in its assignment, also with marks. With slices (`loops.py`), b is
 whole batches keeps the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller
 batch by sqrt(b), and SGD doesn't.
 
-With unlike data, M is 1 over the weight of a counted step (`shares.py`). That is the same for equal
-sites. Guests use the factor too, but don't change it.
+With non-IID data, M is 1 over the weight of a counted step (`shares.py`). That is the same for
+equal sites. Guests use the factor too, but don't change it.
 
 Only fine-tunes are scaled, and only with optimizers for which that has been measured. A new model
 has its merges lifted instead. Its sites only raise Adam's beta2 to the power 1/b, so that Adam

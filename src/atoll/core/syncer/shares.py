@@ -2,7 +2,7 @@
 
 Normally work counts by tokens (`contributions.py`). That is right if all sites read the same kind
 of data. But if a has the cats and b the dogs, and b is six times slower, the model only learns
-cats. So if the data is unlike (`likeness.py`, or `data` in the run file), there is one rule:
+cats. So if the data is non-IID (`iid.py`, or `data` in the run file), there is one rule:
 
     **No data's counted steps may run more than a round ahead of those of any other data.**
 
@@ -39,9 +39,9 @@ by the square of its recent loss, up to `MOST_BOOST` times. Shares from the run 
 
 **A length in epochs** asks for each site's own data to be read that often. So if the epochs add
 up, the rule applies from the start. But the data may be shards of one corpus, so until it turns
-out to be unlike, only the sites whose work is arriving have shares, and nothing is held.
+out to be non-IID, only the sites whose work is arriving have shares, and nothing is held.
 
-**Before a site has shown its data**, nobody knows whether it is alike. Then nothing is held for a
+**Before a site has shown its data**, nobody knows whether it is IID. Then nothing is held for a
 site that is away. But the others may use only half of the budget, for up to `max_away_s` after the
 last new site has joined, or they could finish a short run while it is loading its model. Once two
 sites have shown the same kind of data, the others are assumed to have it too.
@@ -60,7 +60,7 @@ from atoll.core.effects import Contribution, Merge
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.likeness import RECENT, mean_of
+from atoll.core.syncer.iid import RECENT, mean_of
 from atoll.core.syncer.roster import BUSY, LIVE
 from atoll.core.syncer.state import TRAINING, Fragment, SyncerState, TrustedSite
 
@@ -79,7 +79,7 @@ WORTH_TELLING = 1.5
 """The status names the slowest data if shares make the run this many times as long."""
 HALF_KEPT = (
     "half of the budget is kept for up to {:g} s, for a site that hasn't shown its data yet. If no "
-    'such site will come, start runs with a lower M, or with [run] data = "alike"'
+    'such site will come, start runs with a lower M, or with [run] data = "iid"'
 )
 
 
@@ -95,13 +95,13 @@ def data_of(name: str, site: TrustedSite, run: RunSettings) -> str:
 
 
 def is_open(state: SyncerState, run: RunSettings) -> bool:
-    """Whether the data may still turn out to be unlike."""
-    return run.likeness == "auto" and not state.unlike_why
+    """Whether the data may still turn out to be non-IID."""
+    return run.distribution == "auto" and not state.non_iid_why
 
 
 def are_in_force(state: SyncerState, run: RunSettings) -> bool:
     """Whether work counts by shares."""
-    return run.likeness == "unlike" or (run.likeness == "auto" and bool(state.unlike_why))
+    return run.distribution == "non-iid" or (run.distribution == "auto" and bool(state.non_iid_why))
 
 
 def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
@@ -138,7 +138,7 @@ def _shares_among(
         data_of(name, site, run): site.rows if by_size else run.shares.get(name, 1.0)
         for name, site in sites.items()
     }
-    if run.likeness == "unlike" and len(state.processes) < settings.M:
+    if run.distribution == "non-iid" and len(state.processes) < settings.M:
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
     whole = math.fsum(sizes.values())
     return {data: size / whole for data, size in sizes.items()}
@@ -247,7 +247,7 @@ def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
 
 def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
     """Whether half of the budget is kept for sites that haven't shown their data."""
-    if run.likeness != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
+    if run.distribution != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
         return False
     if not state.length.limit(run):  # whole loops don't stop for it
         return False
@@ -260,14 +260,14 @@ def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
     is_too_early = is_open(state, run) and len(steps) > 1 and min(steps) < enough
     num_joined = len(state.processes)
-    if is_open(state, run) and _look_alike(state, enough):
+    if is_open(state, run) and _look_iid(state, enough):
         return False
     if num_joined < settings.M:
         return True
     return num_joined == settings.M and is_too_early  # sites beyond M aren't waited for
 
 
-def _look_alike(state: SyncerState, enough_steps: float) -> bool:
+def _look_iid(state: SyncerState, enough_steps: float) -> bool:
     """Whether two sites have shown their data, and nothing suggests that any is different."""
     sites = expected(state).values()
     shown = [site for site in sites if site.data or site.steps >= enough_steps]
@@ -305,7 +305,7 @@ def _by_data(
 
 
 def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, float]]) -> str:
-    """Note how the work in a merge agreed. Returns a sign of unlike data, if there is one."""
+    """Note how the work in a merge agreed. Returns a sign of non-IID data, if there is one."""
     sites = expected(state)
     data = {name: data_of(name, site, run) for name, site in sites.items()}
     here = {
@@ -367,23 +367,23 @@ def choice(state: SyncerState, run: RunSettings) -> str:
     """How work counts in this run, and why."""
     if are_in_force(state, run):
         why = "as set in the run file"
-        if run.likeness == "auto":
-            why = f'{state.unlike_why} ([run] data = "alike" overrules this)'
-        return f"the sites' data is unlike, so each counts by its share, whatever its speed: {why}"
+        if run.distribution == "auto":
+            why = f'{state.non_iid_why} ([run] data = "iid" overrules this)'
+        return f"the sites' data is non-IID, so each counts by its share, whatever its speed: {why}"
     if sharing(state, run):
         return (
             "the config counts epochs over each site's own data, so each counts by its size, "
-            'whatever its speed ([run] data = "alike" overrules this)'
+            'whatever its speed ([run] data = "iid" overrules this)'
         )
     sites = expected(state)
     data_sets = {data_of(name, site, run) for name, site in sites.items()}
-    if run.likeness == "alike":
+    if run.distribution == "iid":
         why = "the run hands it out" if run.shared_items else "as set in the run file"
     elif len(sites) > 1 and len(data_sets) == 1:
         why = "its fingerprints are the same"
     else:
-        why = 'nothing shows otherwise ([run] data = "unlike" overrules this)'
-    return f"the sites' data is alike, so work counts by tokens: {why}"
+        why = 'nothing shows otherwise ([run] data = "non-iid" overrules this)'
+    return f"the sites' data is IID, so work counts by tokens: {why}"
 
 
 def _step_times_s(
@@ -426,14 +426,14 @@ def bad_fit(state: SyncerState, run: RunSettings) -> str:
     sites = {
         name: site for name, site in expected(state).items() if len(site.losses.losses) == RECENT
     }
-    if run.likeness == "alike" or len({data_of(name, sites[name], run) for name in sites}) < 2:
+    if run.distribution == "iid" or len({data_of(name, sites[name], run) for name in sites}) < 2:
         return ""
     losses = {name: mean_of(site.losses.losses) for name, site in sites.items()}
     best, worst = min(losses, key=losses.__getitem__), max(losses, key=losses.__getitem__)
     low, high = losses[best], losses[worst]
     if high < max(BAD_FIT_TIMES * low, low + BAD_FIT_GAP):
         return ""
-    fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "unlike"'
+    fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "non-iid"'
     return (
         f"the data of {worst} may not be learned: its loss is {high:.2g}, but {low:.2g} at {best}. "
         f"Check the model on that data, and if it is weak, {fix}"

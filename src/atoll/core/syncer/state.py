@@ -5,7 +5,7 @@ The state consists of plain values that can be saved and restored. Records chang
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
 ended), `retired` and `gave_up` (a site won't be back), `lease` and `read` (leases), `phase`,
-`unlike` (see `shares.py`), `loop` (see `loops.py`), `seat` (see `seats.py`). When a life ends, its
+`non-iid` (see `shares.py`), `loop` (see `loops.py`), `seat` (see `seats.py`). When a life ends, its
 leases are freed without records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
@@ -19,7 +19,7 @@ missing, and the run is degraded. An example: a, b and c train, and b's machine 
 The last rule is for rented machines, which get a new name each time. Without it a fleet of eight
 would soon have dozens of missing sites. The site that has been missing longest is replaced first.
 If d joins while b is only away, it replaces b when b's life ends. A guest can't replace a trusted
-site, and no site can replace one whose unlike data is known to be different. With unlike data, a
+site, and no site can replace one whose non-IID data is known to be different. With non-IID data, a
 site whose loop has ended is missing too, because the run still needs its data.
 
 If fewer than M sites have joined so far, the run is still healthy, since it may be meant to be
@@ -47,9 +47,9 @@ from atoll.core.syncer.contributions import (
     capped_sum,
     credible_tokens,
 )
+from atoll.core.syncer.iid import RecentLosses, Signs
 from atoll.core.syncer.leases import LeaseBook, blocks_in
 from atoll.core.syncer.length import FIRST, FOLLOWS, FOUNDS, Length, WholeLoops
-from atoll.core.syncer.likeness import RecentLosses, Signs
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
@@ -357,8 +357,8 @@ class SyncerState:
     new_site_s: float = 0.0
     """When the newest site joined, or training began if that was later."""
     lowest_loss: float = NEVER
-    unlike_why: str = ""
-    """The sign that the data is unlike; empty if there has been none."""
+    non_iid_why: str = ""
+    """The sign that the data is non-IID; empty if there has been none."""
     held_since_s: float = NEVER
     """Since when merges have given trusted work no weight, because some data is too far behind.
     After `max_held_s` the run ends."""
@@ -449,8 +449,8 @@ class SyncerState:
             return True
         if ours is None:  # nothing is merged with guests alone, so the run still needs that site
             return False
-        has_unlike_data = any(fragment.leads for fragment in self.fragments)
-        return not has_unlike_data or ours.data == theirs.data
+        has_non_iid_data = any(fragment.leads for fragment in self.fragments)
+        return not has_non_iid_data or ours.data == theirs.data
 
     def trusted(self) -> list[Member]:
         """The members that joined as trusted sites and haven't left, sorted by name."""
@@ -531,8 +531,8 @@ class SyncerState:
                 self.leases.remove(blocks_in(fields))
             case "phase":
                 self._set_phase(fields)
-            case "unlike":
-                self.unlike_why, self.length.extra = fields["why"], int(fields["extra"])
+            case "non-iid" | "unlike":  # its name until 0.5
+                self.non_iid_why, self.length.extra = fields["why"], int(fields["extra"])
             case "seat":
                 self.seats.rows[int(fields["seat"])] = int(fields["row"])
             case "loop":

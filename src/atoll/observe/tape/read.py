@@ -26,7 +26,7 @@ from atoll.observe.tape.format import (
     frame,
     tape_files,
 )
-from atoll.protocol.constants import Formatted, other_format
+from atoll.protocol.constants import FORMAT, Formatted, other_format
 from atoll.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
@@ -165,7 +165,8 @@ def read_tape(path: Path) -> Tape:
         raise TapeError(f"{path} has no header and state: {wrong}")
     (_, header_bytes), (_, state_bytes) = head
     try:
-        refused = other_format(msgspec.msgpack.decode(header_bytes, type=Formatted).format)
+        written = msgspec.msgpack.decode(header_bytes, type=Formatted).format
+        refused = other_format(written, oldest=FORMAT)  # older cores have decided differently
         if refused:
             raise OtherVersionError(f"{path} {refused}")
         header = msgspec.msgpack.decode(header_bytes, type=Header)

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
+from atoll.protocol.old_names import from_json
 from atoll.store import LateListing
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
@@ -55,7 +54,7 @@ class Cursor:
         if body is None:
             return None
         digest, text = unseal(name, body)
-        entry = msgspec.json.decode(text, type=Entry)
+        entry = from_json(text, Entry)
         if entry.after != self.digest:
             self._refuse(name, "it doesn't follow the entry before it")
         self.number, self.digest, self.epoch = self.number + 1, digest, entry.epoch

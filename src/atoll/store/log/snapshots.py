@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from atoll.protocol.constants import FORMAT
+from atoll.protocol.old_names import from_json
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain
 from atoll.store.log.entries import Usage, seal, unseal
@@ -71,7 +72,7 @@ def snapshot_name(entry: int) -> str:
 def read_snapshot(blobs: Blobs, name: str) -> Snapshot | None:
     """Read a snapshot. None if it was deleted in the meantime. Raises `LogDamaged`."""
     body = blobs.get(name)
-    return None if body is None else msgspec.json.decode(unseal(name, body)[1], type=Snapshot)
+    return None if body is None else from_json(unseal(name, body)[1], Snapshot)
 
 
 def write_snapshot(blobs: Blobs, snapshot: Snapshot) -> None:

@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import msgspec
-
+from atoll.protocol.old_names import from_json
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.listing import own_names
@@ -67,7 +66,7 @@ class Writer:
             if found == body:
                 break  # an earlier attempt succeeded, but its response was lost
             if found is not None:
-                won = msgspec.json.decode(unseal(name, found)[1], type=Entry)
+                won = from_json(unseal(name, found)[1], Entry)
                 raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
             time.sleep(COLLISION_S)
         self.number, self.digest = self.number + 1, digest

@@ -1,8 +1,8 @@
-"""Whether the sites' data is alike, judged without seeing the data. `shares.py` acts on it.
+"""Whether the sites' data is IID, judged without seeing the data. `shares.py` acts on it.
 
-Data is alike if the run hands it out (leases, streams), or if its fingerprints are the same.
-Different fingerprints prove nothing: two shards of one corpus are alike. So the syncer watches each
-trusted site after it joins, and decides that the data is unlike if it sees one of two signs. With
+Data is IID if the run hands it out (leases, streams), or if its fingerprints are the same.
+Different fingerprints prove nothing: two shards of one corpus are IID. So the syncer watches each
+trusted site after it joins, and decides that the data is non-IID if it sees one of two signs. With
 the classifier of `studies/own_data` at two sites, they look like this:
 
                                     random shards   four labels each
@@ -11,7 +11,7 @@ the classifier of `studies/own_data` at two sites, they look like this:
 
 A sign has to be too large for chance, and a slow site is allowed to lag: its loss is compared with
 the lowest one a few of its steps *ago*. The watch soon ends, because a model that has seen two
-shards many times treats them as unlike too. The decision is final. In doubt, data is alike.
+shards many times treats them as non-IID too. The decision is final. In doubt, data is IID.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from itertools import pairwise
 MIN_COSINES, MAX_COSINES = 16, 96
 """Only a site's first merges with others are judged: with P = 8, from two to twelve rounds."""
 OPPOSED = -0.02
-"""The mean cosine below which work is opposed. With alike data it starts high, and falls to 0."""
+"""The mean cosine below which work is opposed. With IID data it starts high, and falls to 0."""
 LAG_STEPS = 3
 """A slow site installs only a few fragments per step, so its model is about this many steps old."""
 MARGINS = {4: 0.4, 16: 0.1}
