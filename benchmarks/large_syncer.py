@@ -210,9 +210,9 @@ def check(rounds: Rounds, rule: Rule, fragment: int, values: torch.Tensor, versi
     ]
     merged = MergedWork(use, rule, tiles, works)
     for index, tile in enumerate(tiles):
-        owed, expected = torch.zeros(tile.size, dtype=torch.bfloat16), torch.zeros(tile.size)
+        momentum, expected = torch.zeros(tile.size, dtype=torch.bfloat16), torch.zeros(tile.size)
         for _ in range(version):
-            expected += merged.step_(index, owed, OUTER, "int4").file.values()
+            expected += merged.step_(index, momentum, OUTER, "int4").file.values()
         if not all(torch.equal(values[e.in_fragment], expected[e.in_tile]) for e in tile.spans):
             raise SystemExit(f"tile {tile.number} of fragment {fragment} differs from torch's")
 

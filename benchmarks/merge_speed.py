@@ -34,14 +34,14 @@ RULES: tuple[Rule, ...] = ("mean", "rda", "lifted")
 
 def parts(use: Kernels, codec: Codec, tiles: tuple[Tile, ...]) -> dict[str, Callable[[], object]]:
     files = [[TileFile.of(codec, 1e-3 * torch.randn(t.size)) for t in tiles] for _ in range(M)]
-    owed = [torch.zeros(tile.size, dtype=torch.bfloat16) for tile in tiles]
+    momentum = [torch.zeros(tile.size, dtype=torch.bfloat16) for tile in tiles]
 
     def arrive() -> list[Work]:
         return [Work(list(map(partial(measured, use), tiles, each)), 1 / M) for each in files]
 
     def merge(rule: Rule) -> None:
         merged = MergedWork(use, rule, tiles, works)
-        for index, state in enumerate(owed):
+        for index, state in enumerate(momentum):
             merged.step_(index, state, OuterSettings(), codec)
 
     works = arrive()

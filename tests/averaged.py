@@ -35,7 +35,7 @@ def averaged(
             works.append(Work(sent, share, number in guests))
         merged = MergedWork(kernels, rule, tiles, works)
         for index, tile in enumerate(tiles):
-            owed = torch.zeros(tile.size, dtype=torch.bfloat16)
-            step = merged.step_(index, owed, OuterSettings(1.0, 0.0), "fp32")
+            momentum = torch.zeros(tile.size, dtype=torch.bfloat16)
+            step = merged.step_(index, momentum, OuterSettings(1.0, 0.0), "fp32")
             unpack_(tile, step.file.values(), found)
     return found

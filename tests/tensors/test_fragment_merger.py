@@ -56,7 +56,7 @@ def start(merger: FragmentMerger) -> FragmentState:
 
 
 def tensors_in(state: FragmentState) -> list[Tensor]:
-    return [state.published.values, *state.owed]
+    return [state.published.values, *state.momentum]
 
 
 def assert_same(mine: FragmentState, theirs: FragmentState) -> None:
@@ -160,7 +160,7 @@ def test_single_broken_learner_does_not_ruin_the_model(
     state = start(merger)
     for _ in range(5):
         state = merger.merge(state, contributions(fragment)).state
-    before, usual = state.published.values, float(state.owed[0].norm())
+    before, usual = state.published.values, float(state.momentum[0].norm())
     following = merger.merge(state, contributions(fragment)).state
     last_step = (following.published.values - before).norm()
     for seed in range(10):
@@ -168,7 +168,7 @@ def test_single_broken_learner_does_not_ruin_the_model(
         result = merger.merge(state, [broken])
         assert result.outliers == ("broken",)
         state = result.state
-    assert state.owed[0].norm() < 2 * usual
+    assert state.momentum[0].norm() < 2 * usual
     assert (state.published.values - before)[:-6].norm() < 2 * last_step / (1 - momentum)
 
 

@@ -38,14 +38,14 @@ def test_steps_and_sums_have_the_same_bits(
 ) -> None:
     found = []
     for use in both:
-        owed, total, results = torch.zeros(SIZE, dtype=torch.bfloat16), values(99)[ALIGN:], []
+        momentum, total, results = torch.zeros(SIZE, dtype=torch.bfloat16), values(99)[ALIGN:], []
         for num_terms in (1, 3, 0, 2):
             terms = [(TileFile.of(uplink, values(num_terms + n)), 0.37) for n in range(num_terms)]
             out = TileFile.empty(downlink, SIZE)
             for span in (range(ALIGN), range(ALIGN, SIZE)):
-                use.step_(owed, terms, RATES, out, span)
+                use.step_(momentum, terms, RATES, out, span)
             use.add_(total, [(out, 1.0), *terms], ALIGN)
-            results += [out.raw, owed.clone(), total.clone()]
+            results += [out.raw, momentum.clone(), total.clone()]
             results += [use.code_squares(out)] if downlink.startswith("int") else []
         found.append([each.view(torch.uint8) for each in results])
     assert all(map(torch.equal, *found))
@@ -104,6 +104,8 @@ def test_overflow_and_nan_show_in_the_increment(
     work = torch.ones(SIZE)
     work[300] = 1e30
     for use in both:
-        out, owed = TileFile.empty(downlink, SIZE), torch.zeros(SIZE, dtype=torch.bfloat16)
-        use.step_(owed, [(TileFile.of("fp32", work), e) for e in factors], RATES, out, range(SIZE))
+        out, momentum = TileFile.empty(downlink, SIZE), torch.zeros(SIZE, dtype=torch.bfloat16)
+        use.step_(
+            momentum, [(TileFile.of("fp32", work), e) for e in factors], RATES, out, range(SIZE)
+        )
         assert not out.is_finite()

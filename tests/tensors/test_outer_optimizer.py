@@ -8,7 +8,7 @@ from torch import Tensor
 
 from atoll.tensors import kernels
 from atoll.tensors.kernels import Rates
-from atoll.tensors.merge import owed_after
+from atoll.tensors.merge import momentum_after
 from atoll.tensors.settings import Codec, OuterSettings
 from atoll.tensors.tile_files import TileFile
 
@@ -23,21 +23,21 @@ def deltas(num: int, size: int = SIZE) -> list[Tensor]:
     return [drift + torch.randn(size, generator=generator) for _ in range(num)]
 
 
-def step_(owed: Tensor, delta: Tensor, outer: OuterSettings, codec: Codec) -> TileFile:
-    out, work = TileFile.empty(codec, len(owed)), TileFile.of("fp32", delta)
-    kernels.step_(owed, [(work, 1.0)], Rates.of(outer), out, range(len(owed)))
+def step_(state: Tensor, delta: Tensor, outer: OuterSettings, codec: Codec) -> TileFile:
+    out, work = TileFile.empty(codec, len(state)), TileFile.of("fp32", delta)
+    kernels.step_(state, [(work, 1.0)], Rates.of(outer), out, range(len(state)))
     assert torch.equal(work.values(), delta), "the contribution isn't changed"
     return out
 
 
-def errors(owed: Tensor, codec: Codec, num_steps: int) -> list[float]:
+def errors(state: Tensor, codec: Codec, num_steps: int) -> list[float]:
     """After each step: the distance from Nesterov momentum in float64, relative to that step."""
-    exact = momentum = published = torch.zeros(len(owed), dtype=torch.float64)
+    exact = momentum = published = torch.zeros(len(state), dtype=torch.float64)
     found = []
-    for delta in deltas(num_steps, len(owed)):
+    for delta in deltas(num_steps, len(state)):
         momentum = 0.9 * momentum + delta.double()
         exact = exact + (step := 0.7 * (delta.double() + 0.9 * momentum))
-        published = published + step_(owed, delta, OuterSettings(0.7, 0.9), codec).values()
+        published = published + step_(state, delta, OuterSettings(0.7, 0.9), codec).values()
         found.append(float((published - exact).norm() / step.norm()))
     return found
 
@@ -49,7 +49,7 @@ def test_without_rounding_it_is_nesterov() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4"])
 def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
-    """The codec's errors are paid later. Those of the state add up, but only like a random walk:
+    """The codec's errors are applied later. Those of the state add up, but only like a random walk:
     after 400 steps the model is less than half a step away.
     """
     found = errors(torch.zeros(SIZE, dtype=torch.bfloat16), codec, 400)
@@ -57,13 +57,13 @@ def test_rounding_errors_do_not_add_up(codec: Codec) -> None:
     assert max(errors(torch.zeros(SIZE), codec, 400)) < (0.35 if codec == "int4" else 0.02)
 
 
-def test_what_int2_clips_stays_owed_until_the_work_stops() -> None:
+def test_what_int2_clips_is_fed_back_until_the_training_stops() -> None:
     """While a weight keeps moving faster than the rest of its block, it falls behind."""
-    owed, published, works = torch.zeros(SIZE), torch.zeros(SIZE), deltas(10)
+    state, published, works = torch.zeros(SIZE), torch.zeros(SIZE), deltas(10)
     for work in [*works, *[torch.zeros(SIZE)] * 100]:
-        published += step_(owed, work, OuterSettings(1.0, 0.5), "int2").values()
+        published += step_(state, work, OuterSettings(1.0, 0.5), "int2").values()
     exact = 2 * torch.stack(works).sum(0)
-    assert torch.allclose(published + owed, exact, atol=1e-3) and owed.norm() < 0.1 * exact.norm()
+    assert torch.allclose(published + state, exact, atol=1e-3) and state.norm() < 0.1 * exact.norm()
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,8 @@ def test_state_is_rebuilt_with_the_settings_of_each_version(
     codec: Codec, tolerance: float, num_steps: int
 ) -> None:
     outer = OuterSettings(lr=2.4, momentum=0.8, ramp_merges=3)
-    owed, steps = torch.zeros(SIZE, dtype=torch.bfloat16), []
+    state, steps = torch.zeros(SIZE, dtype=torch.bfloat16), []
     for version, delta in enumerate(deltas(num_steps), 1):
-        steps.append((step_(owed, delta, outer.at(version), codec), outer.at(version)))
-    error = owed_after(kernels, SIZE, steps[-8:]).float() - owed
-    assert error.norm() < tolerance * (owed + steps[-1][0].values()).norm()
+        steps.append((step_(state, delta, outer.at(version), codec), outer.at(version)))
+    error = momentum_after(kernels, SIZE, steps[-8:]).float() - state
+    assert error.norm() < tolerance * (state + steps[-1][0].values()).norm()

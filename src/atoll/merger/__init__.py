@@ -14,7 +14,7 @@ the run's store. With two mergers and a fragment of three tiles, a round goes li
     orders.py     what the syncer and the mergers say to each other
     pool.py       the syncer's side: starts the mergers, and calls all of them
     merger.py     one merger
-    owed.py       its only state, 2 bytes per parameter
+    momentum.py   its only state, 2 bytes per parameter
     server.py     its connections to the learners
     process.py    a merger as a process, if there is much work; `pipe.py` carries its calls
     on_ray.py     mergers on several machines

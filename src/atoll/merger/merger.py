@@ -23,6 +23,7 @@ from torch import Tensor
 
 from atoll.deleting import delete_stored
 from atoll.merger import MergerFailed
+from atoll.merger.momentum import OuterMomentum
 from atoll.merger.orders import (
     FULL,
     NOT_FINITE,
@@ -34,7 +35,6 @@ from atoll.merger.orders import (
     SendFolded,
     UploadId,
 )
-from atoll.merger.owed import OwedTiles
 from atoll.protocol.constants import KEPT_INCREMENTS
 from atoll.store import DiskFull, StoreError
 from atoll.store.interface import Blobs, Body
@@ -51,7 +51,7 @@ from atoll.tensors.merge import (
     Work,
     measured,
     merged_buffers,
-    owed_after,
+    momentum_after,
     peak,
     products,
 )
@@ -106,7 +106,7 @@ class Merger:
             for tiles in layout.tiles
         ]
         FASTEST.expect(layout.numel)
-        self._owed = OwedTiles(setup.state_bytes, setup.scratch)
+        self._momentum = OuterMomentum(setup.state_bytes, setup.scratch)
         self._threads = thread_pool("tiles", setup.num_threads)
         self._products = thread_pool("products", setup.num_threads)
         self._folding = thread_pool("fold", setup.num_threads)
@@ -122,7 +122,7 @@ class Merger:
         """Finish the work in progress."""
         for pool in (self._threads, self._products, self._folding, self._readers):
             pool.shutdown(cancel_futures=True)
-        self._owed.close()
+        self._momentum.close()
 
     def ping(self) -> str:
         """See `MergerCalls`."""
@@ -290,11 +290,11 @@ class Merger:
         merged = MergedWork(FASTEST, settings.rule, tiles, works, self._multiply)
         outer = settings.outer.at(chain.version + 1)
         for index, tile in enumerate(tiles):
-            owed, is_valid = self._owed.take(fragment, tile, chain.newest.name)
+            momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
             if not is_valid:
-                owed[:] = self._rebuilt(order, tile)
-            writer.increment(tile, merged.step_(index, owed, outer, settings.downlink_codec))
-            self._owed.keep(fragment, tile, order.name)
+                momentum[:] = self._rebuilt(order, tile)
+            writer.increment(tile, merged.step_(index, momentum, outer, settings.downlink_codec))
+            self._momentum.keep(fragment, tile, order.name)
 
     def _multiply(
         self, product: Callable[[Tensor], Tensor], parts: Sequence[Tensor]
@@ -308,7 +308,7 @@ class Merger:
         return _side_by_side(self._products, on_one_core, parts)
 
     def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
-        """An estimate of what is owed for a tile, from its last increments."""
+        """An estimate of a tile's outer momentum, from its last increments."""
         reader, increments = self._reader(order.fragment), []
         for stored in order.chain.increments[-KEPT_INCREMENTS:]:
             outer = order.settings.outer.at(stored.version)
@@ -316,7 +316,7 @@ class Merger:
                 increments.append((reader.file(stored, tile), outer))
             except TileDamaged as error:  # the estimate can do without it, so keep merging
                 log.warning("%s", error)
-        return owed_after(FASTEST, tile.size, increments) if increments else 0.0
+        return momentum_after(FASTEST, tile.size, increments) if increments else 0.0
 
     # ------------------------------------------------------------ values
 

@@ -91,11 +91,11 @@ class FastestKernels:
         self._chosen(len(out) * len(terms)).install_(out, base, terms, start, published)
 
     def step_(
-        self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+        self, momentum: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
     ) -> None:
         """See `Kernels`."""
         numel = max(SMALLEST_STEP_NUMEL, len(span) * (1 + len(terms)))
-        self._chosen(numel).step_(owed, terms, rates, out, span)
+        self._chosen(numel).step_(momentum, terms, rates, out, span)
 
     def _chosen(self, numel: int) -> Kernels:
         """The kernels for a call with this many values."""

@@ -59,10 +59,12 @@ def install_(
     fused_loops.install(_weights(out, len(base)), base.numpy(), files, factors, start, old)
 
 
-def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
+def step_(
+    momentum: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+) -> None:
     """See `Kernels`."""
-    assert len(owed) == out.size
-    state = owed.view(torch.uint16).numpy()  # numpy has no bf16
+    assert len(momentum) == out.size
+    state = momentum.view(torch.uint16).numpy()  # numpy has no bf16
     target = np.array(_file(out, span.start, len(span)))
     files, factors = _terms(terms, span.start, len(span))
     in_fp32 = np.array(rates, np.float32)

@@ -251,17 +251,19 @@ def install(out: Any, base: Any, files: Any, factors: Any, start: int, published
 
 
 @_kernel("void(uint16[::1], int64[:, ::1], float32[::1], float32[::1], int64[::1], int64, int64)")
-def step(owed: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int) -> None:
+def step(
+    momentum: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int
+) -> None:
     """See `Kernels.step_`."""
-    now, paid, ever = rates[0], rates[1], rates[2]
+    now, applied, ever = rates[0], rates[1], rates[2]
     work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(start, stop, ALIGN):
-        state = carray(_pointer(owed.ctypes.data + 2 * at), ALIGN, np.uint16)
+        state = carray(_pointer(momentum.ctypes.data + 2 * at), ALIGN, np.uint16)
         work[:] = 0
         _add_chunk(work, files, factors, at)
         for j in range(ALIGN):
             old = _widened(state[j])
-            work[j], due[j] = work[j] * now + old * paid, work[j] * ever + old
+            work[j], due[j] = work[j] * now + old * applied, work[j] * ever + old
         _encode_chunk(work, out, at, wide)
         for j in range(ALIGN):
             state[j] = _to_bf16(due[j] - work[j])

@@ -22,19 +22,20 @@ Term = tuple[TileFile, float]
 
 
 class Rates(NamedTuple):
-    """The outer optimizer's step, with one number of state per value: what it still *owes* the
-    published model. D is the merged work.
+    """The outer optimizer's step, with one number of state per value. That is the outer momentum,
+    in the form of what has yet to reach the published model. D is the merged pseudo-gradient.
 
-        increment = encode(now * D + paid * owed)
-        owed      = ever * D + owed - decode(increment)
+        increment = encode(now * D + applied * momentum)
+        momentum  = ever * D + momentum - decode(increment)
 
-    With lr 1 and momentum 0.5, work of 1 moves the model by 2 in the end (`ever`), and by 1.5 at
-    once (`now`). So 0.5 is owed. The next merge pays half of that (`paid`), and so on. Without
-    rounding, this is exactly Nesterov momentum. What the codec rounds away stays owed too.
+    With lr 1 and mu 0.5, a D of 1 moves the model by 2 in the end (`ever`), and by 1.5 at once
+    (`now`). So 0.5 is left. The next merge applies half of that (`applied`), and so on. Without
+    rounding, this is exactly Nesterov momentum. What the codec rounds away is left too, which is
+    error feedback.
     """
 
     now: float
-    paid: float
+    applied: float
     ever: float
 
     @classmethod
@@ -67,10 +68,10 @@ class Kernels(Protocol):
         """
 
     def step_(
-        self, owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+        self, momentum: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
     ) -> None:
         """Take the outer step for a range of a tile. D is the sum of the terms. Updates the tile's
-        `owed` (bf16), and writes the increment to `out`.
+        `momentum` (bf16), and writes the increment to `out`.
         """
 
 
@@ -114,13 +115,15 @@ def install_(
             out[first:stop] -= published[first:stop].to(out.dtype)
 
 
-def step_(owed: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range) -> None:
+def step_(
+    momentum: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
+) -> None:
     """See `Kernels`."""
     arrays = out.arrays
     for first, stop in chunk_bounds(len(span)):
         at = slice(span.start + first, span.start + stop)
-        work, old = torch.zeros(stop - first), owed[at].float()
+        work, old = torch.zeros(stop - first), momentum[at].float()
         add_(work, terms, at.start)
-        encode_range(out.codec, (work * rates.now).add_(old * rates.paid), arrays, at.start)
+        encode_range(out.codec, (work * rates.now).add_(old * rates.applied), arrays, at.start)
         moved = decode_range(out.codec, arrays, at.start, at.stop)
-        owed[at] = work.mul_(rates.ever).add_(old).sub_(moved)
+        momentum[at] = work.mul_(rates.ever).add_(old).sub_(moved)

@@ -147,19 +147,19 @@ class MergedWork:
             matrices = [piece for piece in self._spans if piece.kind in kinds]
             self._whole = self._levelled(matrices, rule, map_strips) if matrices else []
 
-    def step_(self, index: int, owed: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
-        """Update `owed` for the tile with this index, and return its increment. Raises MergeError,
-        after which `owed` is useless.
+    def step_(self, index: int, momentum: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
+        """Update `momentum` for the tile with this index, and return its increment. Raises
+        MergeError, after which `momentum` is useless.
         """
         tile, rates = self._tiles[index], Rates.of(outer)
         out = TileFile.empty(codec, tile.size)
         if self._factors:
             for span in tile.spans:
                 terms = self._terms(index, self._factors.get(span.piece))
-                self._kernels.step_(owed, terms, rates, out, range(span.at, span.end))
+                self._kernels.step_(momentum, terms, rates, out, range(span.at, span.end))
         else:
             terms = [(self._whole[index], 1.0)] if self._whole else self._terms(index)
-            self._kernels.step_(owed, terms, rates, out, range(tile.size))
+            self._kernels.step_(momentum, terms, rates, out, range(tile.size))
         found = measured(self._kernels, tile, out)
         if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
             raise MergeError("the merged work has huge, infinite or NaN values")
@@ -253,17 +253,17 @@ def merged_buffers(old: Tensor, terms: Sequence[Term]) -> TileFile:
         raise MergeError("the merged buffers have infinite or NaN values") from error
 
 
-def owed_after(
+def momentum_after(
     kernels: Kernels, size: int, increments: Sequence[tuple[TileFile, OuterSettings]]
 ) -> Tensor:
-    """Estimate what is owed from a tile's last increments, oldest first, for example after a
+    """Estimate the outer momentum from a tile's last increments, oldest first, for example after a
     restart.
 
     Solving the two equations in `Rates` for D gives
 
-        owed' = mu / (1 + mu) * owed + mu^2 / (1 - mu^2) * increment
+        momentum' = mu / (1 + mu) * momentum + mu^2 / (1 - mu^2) * increment
 
-    The first `owed` is unknown, but each increment at least halves its influence. The last
+    The first `momentum` is unknown, but each increment at least halves its influence. The last
     increments' rounding errors are lost for good: in int4, the estimate is off by about a seventh.
     """
     terms: list[Term] = []
@@ -271,6 +271,6 @@ def owed_after(
         mu = outer.momentum
         terms = [(older, factor * mu / (1 + mu)) for older, factor in terms]
         terms.append((file, mu**2 / (1 - mu**2)))
-    owed = torch.zeros(size)
-    kernels.add_(owed, terms)
-    return owed.bfloat16()
+    momentum = torch.zeros(size)
+    kernels.add_(momentum, terms)
+    return momentum.bfloat16()

@@ -69,10 +69,10 @@ class Displacement:
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """A published version, what is owed for each tile, and the tiles of the last step."""
+    """A published version, each tile's outer momentum, and the tiles of the last step."""
 
     published: Published
-    owed: tuple[Tensor, ...]
+    momentum: tuple[Tensor, ...]
     last_step: tuple[Measured, ...] = ()
 
     @property
@@ -121,8 +121,8 @@ class FragmentMerger:
     def initial(self, theta: Tensor) -> FragmentState:
         """Version 0, from flat fp32 values."""
         digests = [tile_digest(TileFile.exact(packed(tile, theta)).body) for tile in self.tiles]
-        owed = tuple(torch.zeros(tile.size, dtype=torch.bfloat16) for tile in self.tiles)
-        return FragmentState(Published(0, version_digest("", digests), theta.clone()), owed)
+        momentum = tuple(torch.zeros(tile.size, dtype=torch.bfloat16) for tile in self.tiles)
+        return FragmentState(Published(0, version_digest("", digests), theta.clone()), momentum)
 
     def follow(self, order: Merge) -> None:
         """Take the next merge's bits from the core."""
@@ -170,7 +170,7 @@ class FragmentMerger:
     ) -> FragmentState:
         plan = self._plan_step(state, list(map(Work, sent, verdict.parameters, guests)))
         codec = codec_of(self._coding, self.settings.downlink_codec)
-        values, owed = state.published.values.clone(), tuple(map(torch.clone, state.owed))
+        values, momentum = state.published.values.clone(), tuple(map(torch.clone, state.momentum))
         step: list[Measured] = []
         for tiles in self._groups():
             if tiles[0].is_buffer:
@@ -181,11 +181,11 @@ class FragmentMerger:
                 continue
             merged = plan.merged_work(tiles)
             for index, tile in enumerate(tiles):
-                step.append(merged.step_(index, owed[tile.number], plan.outer, codec))
+                step.append(merged.step_(index, momentum[tile.number], plan.outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
         digests = [tile_digest(increment.file.body) for increment in step]
         digest = version_digest(state.published.digest, digests)
-        return FragmentState(Published(state.version + 1, digest, values), owed, tuple(step))
+        return FragmentState(Published(state.version + 1, digest, values), momentum, tuple(step))
 
     def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
         return Step(self.settings.outer.at(state.version + 1), self.settings.rule, works)
@@ -206,7 +206,7 @@ class OwnMerger(FragmentMerger):
 
     def initial(self, theta: Tensor) -> FragmentState:
         self._exact = theta.clone()
-        """The outer optimizer's values. The published ones only differ by what is owed."""
+        """The outer optimizer's values. The published ones only lack the momentum."""
         self._parameters = [nn.Parameter(self._view(self._exact, piece)) for piece in self._pieces]
         if self._make_outer is not None and self._parameters:
             self._outer = self._make_outer(self._parameters)
@@ -229,8 +229,10 @@ class OwnMerger(FragmentMerger):
             if not tiles[0].is_buffer:
                 merged = step.merged_work(tiles)
                 for index, tile in enumerate(tiles):
-                    owed = torch.zeros(tile.size, dtype=torch.bfloat16)
-                    unpack_(tile, merged.step_(index, owed, AS_IT_IS, "fp32").file.values(), change)
+                    momentum = torch.zeros(tile.size, dtype=torch.bfloat16)
+                    unpack_(
+                        tile, merged.step_(index, momentum, AS_IT_IS, "fp32").file.values(), change
+                    )
         return change
 
     def _by_function(self, works: Sequence[Work]) -> Tensor:

@@ -1,5 +1,5 @@
-"""A merger's only state: for each parameter, one bf16 number that says what the outer optimizer
-still owes the published model (`kernels.Rates`).
+"""A merger's only state: for each parameter, one bf16 number that is the outer momentum, with error
+feedback (`kernels.Rates`).
 
 It is a cache. Each tile's state is labelled with the increment that it belongs to, and is only used
 if the log has that increment. Otherwise the merger rebuilds it. This one rule covers a restart, a
@@ -31,7 +31,7 @@ PAGE_BYTES = 4096
 log = logging.getLogger("atoll.syncer")
 
 
-class OwedTiles:
+class OuterMomentum:
     """The state of a merger's tiles. Several threads may use it, each for a different tile."""
 
     def __init__(self, memory_bytes: int, folder: str) -> None:
