@@ -86,7 +86,7 @@ class Scripted:
         self.called: dict[int, int] = {}
         self.heard = (0, 0)
         self.said = 0
-        self.pace_s = 0.05
+        self.step_s = 0.05
         """The step time that it claims."""
         self.link_bytes_s = 10**11
         """The speed that it claims for its link. Without one, calls would wait for a thin link."""
@@ -143,7 +143,7 @@ class Scripted:
             *self.heard,
             step=self.step,
             tokens=self.step * STEP_TOKENS,
-            pace_s=self.pace_s,
+            step_s=self.step_s,
             sending=sending,
             up_bytes_s=self.link_bytes_s,
             down_bytes_s=self.link_bytes_s,

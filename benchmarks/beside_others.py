@@ -126,9 +126,9 @@ def measure(method: str, case: Case, seed: int, is_whole: bool) -> dict[str, Any
             beside = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
             stack.callback(beside.kill)
         kill_at = KILL_AT if case == KILL else 0.0
-        paces_s = STEP_S, STEP_S * (2 if case == SLOW else 1)
+        step_times_s = STEP_S, STEP_S * (2 if case == SLOW else 1)
         sites = [
-            Site(method, number, ends[number], home, seed, paces_s[number], run_steps, kill_at)
+            Site(method, number, ends[number], home, seed, step_times_s[number], run_steps, kill_at)
             for number in range(METHODS[method].num_sites)
         ]
         began_s, load = supervise(sites, may_die=case == KILL)

@@ -105,7 +105,7 @@ def scripted(layout: Layout, M: int) -> Iterator[Rounds]:
         rounds = Rounds(syncer, layout, M)
         rounds.join()
         for learner in rounds.learners:
-            learner.pace_s = 5.0  # with the rig's 600 s, so many steps wouldn't be credible
+            learner.step_s = 5.0  # with the rig's 600 s, so many steps wouldn't be credible
         for _ in range(2):
             round_s(rounds)
             time.sleep(LOAD_S / 2)

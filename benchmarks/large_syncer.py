@@ -87,7 +87,7 @@ class Rounds:
         for number in range(len(self.learners), self.M):
             invite = self.syncer.invite_for(name := f"site-{number}", Role.TRUSTED)
             self.learners.append(Scripted(invite, name, self.layout, NUM_CONNECTIONS))
-            self.learners[-1].pace_s = WAIT_S  # so that no round runs out of time
+            self.learners[-1].step_s = WAIT_S  # so that no round runs out of time
             self.learners[-1].link_bytes_s = 10**10 // 8
             self.learners[-1].join(self._make_sparse)
 

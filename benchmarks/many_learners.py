@@ -102,7 +102,7 @@ def start_scripted(syncer: ScriptedSyncer, count: int, stack: ExitStack) -> list
     learners, stop = [], threading.Event()
     for number in range(count):
         one = Scripted(syncer.invite, f"learner-{number}", layout)
-        one.pace_s = STEP_S
+        one.step_s = STEP_S
         one.join()
         thread = threading.Thread(target=script, args=(one, stop, STEP_S * number / count))
         thread.start()

@@ -75,13 +75,13 @@ def train(run: LinkedRun, texts: Texts, site_steps: int, round_steps: int) -> di
     for status in run.statuses(LIMIT_S):
         statuses.append(status)
         far = status["learners"].get("site1")
-        if far and far["pace_s"]:
-            steps_s.append(far["pace_s"])
+        if far and far["step_s"]:
+            steps_s.append(far["step_s"])
             shape(median(steps_s[-60:]))
     return {
         "losses": losses(run.export(), texts),
         "steps": [site["step"] for _, site in sorted(statuses[-1]["learners"].items())],
-        "period": median(status["period"] for status in statuses),
+        "sync_interval": median(status["sync_interval"] for status in statuses),
         "step_s": median(steps_s),
     }
 

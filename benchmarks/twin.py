@@ -100,7 +100,7 @@ class Result:
     """Each site's part of the export, divided by its part of all steps that were trained."""
     have_final_model: bool
     num_rounds: int
-    pace: str
+    sync_interval_why: str
     """What the status said about the rounds, half-way through."""
     first_step_s: float
     """From having the model to the first step, at the slowest site. No transfer is part of that, so
@@ -166,7 +166,7 @@ class Twin:
             shares=[round(own / sum(steps) * sum(trained) / taken, 3) for own, taken in parts],
             have_final_model=all(own[key].equal(export[key]) for own in finals for key in export),
             num_rounds=min(fragment["version"] for fragment in statuses[-1]["fragments"]),
-            pace=statuses[len(statuses) // 2]["pace"],
+            sync_interval_why=statuses[len(statuses) // 2]["sync_interval_why"],
             first_step_s=round(max(report["wait_s"] for report in reports), 1),
             early_steps=min(site["step"] for site in statuses[0]["learners"].values()),
             healthy_share=round(1 - len(unhealthy) / len(healths), 2),

@@ -20,9 +20,9 @@ from unittest.mock import patch
 import torch
 
 import atoll
-from atoll.core.pace import Timing
 from atoll.core.scaling import Scaling
-from atoll.core.syncer import contributions, pacing, scaling
+from atoll.core.sync_interval import Timing
+from atoll.core.syncer import contributions, intervals, scaling
 from common import SEEDS, parser_of, thin_link, write_results
 from recipe.tasks import Decoder
 from same_config.tasks import Encoder
@@ -63,7 +63,7 @@ def with_thin_link(seed: int, has_rule: bool) -> Result:
     def timing(**measured: Any) -> Timing:
         return Timing(**measured) if has_rule else replace(Timing(**measured), num_needed=4)
 
-    with patch.object(pacing, "Timing", timing):
+    with patch.object(intervals, "Timing", timing):
         return result_of(task, [fast, fast, fast, thin], seed=seed)
 
 

@@ -226,7 +226,7 @@ class Attack:
             "heard": lambda: self._number(),
             "step": lambda: self._number(),
             "tokens": lambda: self._number(),
-            "pace_s": lambda: self._number(TIMES),
+            "step_s": lambda: self._number(TIMES),
             "figures": lambda: {"loss": self._number(TIMES), "x": self._number(TIMES)},
             "step_age_s": lambda: self._number(TIMES),
             "fetch_s": lambda: self._number(TIMES),
@@ -242,7 +242,7 @@ class Attack:
         if dice.random() < 0.001:
             return replace(now, leaving="enough", is_done=dice.random() < 0.5)
         step = now.step + 1
-        now = replace(now, step=step, tokens=100 * step, pace_s=0.01)
+        now = replace(now, step=step, tokens=100 * step, step_s=0.01)
         return replace(
             now, **{name: odd[name]() for name in dice.sample(list(odd), dice.randrange(4))}
         )

@@ -172,10 +172,10 @@ def _draw_world(dice: random.Random, seed: int, slower: float) -> World:
 
 
 def draw_settings(
-    dice: random.Random, most_sites: int = 6, periods: tuple[int, ...] = (2, 4, 8, 12, 24)
+    dice: random.Random, most_sites: int = 6, sync_intervals: tuple[int, ...] = (2, 4, 8, 12, 24)
 ) -> ProtocolSettings:
     M = dice.randint(1, most_sites)
-    H = dice.choice(periods)
+    H = dice.choice(sync_intervals)
     K: int | Literal["all"] = (
         "all" if dice.random() < 0.25 else dice.choice([1, dice.randint(1, M)])
     )
@@ -266,20 +266,22 @@ class OwnData(Payload):
         """How far some data has got ahead of another in a fragment, since it last was behind."""
         self.counted = dict.fromkeys(self.data.values(), 0.0)
         self.last_orders: dict[int, Merge] = {}
-        self.paced_steps: dict[int, int] = {}
+        self.needed_steps: dict[int, int] = {}
         """How many steps the links needed for a round, when a fragment's last merge was ordered."""
-        self.longest_period = settings.H
+        self.longest_interval = settings.H
 
     def note_orders(
         self, world: World, party: str, now_s: float, event: object, effects: list[Effect]
     ) -> None:
-        """Note the pace that a merge is ordered with. It may change before `merge` is called."""
+        """Note the sync interval that a merge is ordered with. It may change before `merge` is
+        called.
+        """
         for effect in effects:
             # After a failed write the same order is repeated, with the shares that it had.
             if isinstance(effect, Merge) and effect is not self.last_orders.get(effect.fragment):
                 self.last_orders[effect.fragment] = effect
                 fragment = world.syncer.core.state.fragments[effect.fragment]
-                self.paced_steps[effect.fragment] = fragment.paced_steps
+                self.needed_steps[effect.fragment] = fragment.needed_steps
 
     def plan(self, learner: str) -> Plan | None:
         if learner not in self.trusted:
@@ -303,11 +305,11 @@ class OwnData(Payload):
         # Only the data of sites that have joined can be compared.
         present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
         gained = dict.fromkeys(sorted(present), 0.0)
-        paced_steps = self.paced_steps[order.fragment]
-        self.longest_period = max(self.longest_period, paced_steps)
+        needed_steps = self.needed_steps[order.fragment]
+        self.longest_interval = max(self.longest_interval, needed_steps)
         for part in ours if order.leads else ():
             data = self.data[part.cut.id.learner]
-            usual = contribution_of(part.cut, order.version - 1, self.settings, paced_steps)
+            usual = contribution_of(part.cut, order.version - 1, self.settings, needed_steps)
             steps = part.counts * part.cut.steps * usual.scale
             gained[data] += steps / self.sizes.get(data, 1.0)
             self.counted[data] += steps
@@ -322,7 +324,9 @@ class OwnData(Payload):
             largest = max(self.sizes.get(each, 1.0) for each in gained)
             more = (gained[one] - gained[other]) * largest
             self.ahead[key] = max(0.0, self.ahead.get(key, 0.0) + more)
-            assert self.ahead[key] <= 2 * self.longest_period + 1e-6, f"{one} ran ahead of {other}"
+            assert self.ahead[key] <= 2 * self.longest_interval + 1e-6, (
+                f"{one} ran ahead of {other}"
+            )
         return super().merge(order, contributions)
 
 
@@ -447,7 +451,7 @@ def expect_progress(world: World, slower: float = 1.0) -> None:
             return f"merges by fragment {rounds}"
         recent = list(world.checks.merged_in)[merged_before:]
         merged = {(cut.learner, fragment) for cut, fragment in recent}
-        told = {*world.syncer.core.state.pace.too_slow}  # any other site has to count
+        told = {*world.syncer.core.state.interval.too_slow}  # any other site has to count
         wanted = {(name, p) for name in able if name not in told for p in range(settings.P)}
         return f"nothing merged of {sorted(wanted - merged)}" if wanted - merged else ""
 

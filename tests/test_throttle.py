@@ -10,7 +10,7 @@ from atoll import throttle
 from atoll.throttle import MAX_KEYS, Throttle
 
 
-def test_each_key_passes_once_in_a_period(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_key_passes_once_in_a_sync_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr(throttle, "time", clock)
     warnings = Throttle(60.0)

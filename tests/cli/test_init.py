@@ -109,7 +109,7 @@ def test_the_papers_recipe_has_every_setting_that_the_paper_states(tmp_path, cap
     assert init(tmp_path / "reef", "--learners", "8", "--recipe", "paper") == 0
     settings = read_run_file(tmp_path / "reef/reef.toml")
     protocol, merge = settings.protocol, settings.merge
-    assert (protocol.P, protocol.period_steps(0), protocol.H, protocol.tau) == (24, 24, 24, 2)
+    assert (protocol.P, protocol.interval_steps(0), protocol.H, protocol.tau) == (24, 24, 24, 2)
     assert (protocol.K, protocol.receipt, protocol.unmerged) == (1, "overwrite", "drop")
     assert merge.rule == "rda"
     assert "rule" not in settings.auto_keys

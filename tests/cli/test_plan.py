@@ -45,7 +45,7 @@ def test_options_describe_equal_sites(capsys):
     assert plan(*SMALL, "--bucket", 0.09, "--pretrained", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     assert document["rule"] == "mean"
-    assert document["period"] == 24 and not document["trouble"]
+    assert document["sync_interval"] == 24 and not document["trouble"]
     assert document["cost"]["egress"] > 0 and document["cost"]["requests"] > 0
 
 

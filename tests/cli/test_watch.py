@@ -56,7 +56,7 @@ STATUS: dict[str, Any] = {
             "tokens": 1000,
             "merged": 900,
             "in_model": 700,
-            "pace_s": 0.25,
+            "step_s": 0.25,
             "figures": {"loss": 2.5},
             "incarnation": 3,
             "merged_in": 4 if state == "live" else 0,

@@ -137,7 +137,7 @@ def check_lives(state: SyncerState) -> None:
 
 
 def rough_world(dice: random.Random, seed: int) -> RoughWorld:
-    settings = swarm.draw_settings(dice, most_sites=4, periods=(1, 2, 4, 6))
+    settings = swarm.draw_settings(dice, most_sites=4, sync_intervals=(1, 2, 4, 6))
     items = dice.choice([0, 60])
     run = RunSettings("run", "layout", dice.choice([4000, 10**12]), max_away_s=15.0)
     run = replace(run, dataset_items=items, lease_items=items // 6, initialise_s=5.0)

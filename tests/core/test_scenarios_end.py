@@ -233,7 +233,10 @@ def test_no_alarm_follows_an_evaluation() -> None:
 def test_syncers_link_is_named_if_all_sites_share_it() -> None:
     played = job(*[site(5)] * 4, steps=400, params=8 * 10**9, syncer_link=GIGABIT)
     played.world.run_for(400.0)
-    assert "the syncer's link (1,000 Mbit/s for 4" in played.world.syncer.core.status()["pace"]
+    assert (
+        "the syncer's link (1,000 Mbit/s for 4"
+        in played.world.syncer.core.status()["sync_interval_why"]
+    )
 
 
 @pytest.mark.slow

@@ -92,8 +92,8 @@ def finish(run: Run) -> dict[str, float]:
     return {node.name: len(nodes) * steps[node.name] / steps.total() for node in nodes}
 
 
-def period(run: Run) -> int:
-    return run.syncer.state.pace.steps
+def sync_interval(run: Run) -> int:
+    return run.syncer.state.interval.steps
 
 
 def degraded(run: Run) -> str:
@@ -118,17 +118,17 @@ def test_every_site_gets_its_share(
     params: float, sites: list[Link | Island], steps: int, expected: int
 ) -> None:
     run = start(params, sites, steps).go(steps * STEP_S / 2)
-    assert period(run) == pytest.approx(expected, abs=1) and not degraded(run)
+    assert sync_interval(run) == pytest.approx(expected, abs=1) and not degraded(run)
     assert min(finish(run).values()) > 0.9
-    assert len([code for _, code, _ in run.notes if code == "pace"]) <= 1, "the pace is steady"
+    assert len([code for _, code, _ in run.notes if code == "sync_interval"]) <= 1, "it is steady"
 
 
 @pytest.mark.slow
-def test_status_names_the_link_that_sets_the_pace() -> None:
+def test_status_names_the_link_that_sets_the_sync_interval() -> None:
     run = start(8e9, [NEAR, link(100)], 2000).go(400.0)
     said = "a round takes 204 steps, because of b's link (100 Mbit/s)"
     assert run.syncer.status()["remark"] == said
-    assert [text for _, code, text in run.notes if code == "pace"] == [said]
+    assert [text for _, code, text in run.notes if code == "sync_interval"] == [said]
 
 
 @pytest.mark.slow
@@ -144,11 +144,11 @@ def test_no_step_is_lost_to_a_long_last_round() -> None:
 
 @pytest.mark.slow
 def test_fast_links_change_nothing() -> None:
-    paced, unpaced = (start(1e8, [link(1000), link(1000)], 2000) for _ in range(2))
-    unpaced.world.run = unpaced.syncer.run = replace(unpaced.world.run, up_bytes=0)
-    assert len(paced.go(300.0).rounds) == pytest.approx(len(unpaced.go(300.0).rounds), abs=2)
-    assert paced.participation() >= unpaced.participation()
-    assert paced.syncer.status()["pace"] == ""
+    fitted, fixed = (start(1e8, [link(1000), link(1000)], 2000) for _ in range(2))
+    fixed.world.run = fixed.syncer.run = replace(fixed.world.run, up_bytes=0)
+    assert len(fitted.go(300.0).rounds) == pytest.approx(len(fixed.go(300.0).rounds), abs=2)
+    assert fitted.participation() >= fixed.participation()
+    assert fitted.syncer.status()["sync_interval_why"] == ""
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
     run = start(1e9, [NEAR, link(100)], 1200).go(200.0)
     for mbit_s, for_s, expected in ((10, 1400.0, 255), (100, 300.0, 26)):
         run["b"].island = replace(run["b"].island, link=link(mbit_s))
-        assert period(run.go(for_s)) == pytest.approx(expected, abs=1)
+        assert sync_interval(run.go(for_s)) == pytest.approx(expected, abs=1)
     assert min(finish(run).values()) > 0.9
 
 
@@ -177,7 +177,7 @@ def test_late_site_catches_up_over_a_thin_link() -> None:
     assert run.go(330.0).syncer.status()["remark"] == "still downloading the model: b"
     run.until(lambda: run["b"].step > 0, 1000.0)
     since_s = run.go(300.0).now_s
-    assert run.go(200.0).share_of_rounds("b", since_s) > 0.9 and period(run) == 26
+    assert run.go(200.0).share_of_rounds("b", since_s) > 0.9 and sync_interval(run) == 26
 
 
 @pytest.mark.slow
@@ -185,7 +185,7 @@ def test_late_site_catches_up_over_a_thin_link() -> None:
 def test_slow_or_absent_site_does_not_stretch_rounds(fault: str) -> None:
     run = start(1e9, [NEAR, link(1000)], 2000).go(100.0)
     getattr(run["b"], fault)(100.0)
-    assert max(period(run.go(5.0)) for _ in range(20)) <= 3
+    assert max(sync_interval(run.go(5.0)) for _ in range(20)) <= 3
 
 
 @pytest.mark.slow
@@ -225,7 +225,7 @@ def test_last_round_gives_a_site_that_pauses_the_time_that_its_link_needs(pausin
 @pytest.mark.slow
 def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None:
     run = start(8e9, [NEAR, NEAR, link(1)], 2000).go(60.0)
-    assert period(run) <= 24
+    assert sync_interval(run) <= 24
     told = run["c"].core.state.warning
     assert "c (1 Mbit/s, but it needs 850 Mbit/s)" in told and degraded(run) == told
 
@@ -233,21 +233,23 @@ def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None
 @pytest.mark.slow
 def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
     sites: list[Link | Island] = [*[NEAR] * 7, link(100)]
-    assert period(start(8e9, sites, 2000).go(20.0)) <= 12
-    assert period(start(8e9, sites, 2000, data="non-iid").go(20.0)) == 204
+    assert sync_interval(start(8e9, sites, 2000).go(20.0)) <= 12
+    assert sync_interval(start(8e9, sites, 2000, data="non-iid").go(20.0)) == 204
 
 
 @pytest.mark.slow
-def test_guest_that_plays_slow_sets_neither_the_pace_nor_the_end() -> None:
+def test_guest_that_plays_slow_sets_neither_the_sync_interval_nor_the_end() -> None:
     run = start(1e9, [NEAR, Island("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
-    assert period(run) <= 24
+    assert sync_interval(run) <= 24
     run.until(lambda: run["a"].over_code == ENDED, 130.0)
 
 
 @pytest.mark.slow
 def test_rounds_wait_for_the_syncers_own_merging() -> None:
     run = start(5e8, [NEAR, NEAR], 1000, busy_s=20.0).go(1500.0)
-    assert run.syncer.status()["pace"].startswith("a round takes 96 steps, because the syncer")
+    assert run.syncer.status()["sync_interval_why"].startswith(
+        "a round takes 96 steps, because the syncer"
+    )
     assert run.syncer.state.merge_s < 30.0, "merges don't queue up"
 
 
@@ -255,9 +257,13 @@ def test_rounds_wait_for_the_syncers_own_merging() -> None:
 def test_site_whose_link_was_too_slow_for_long_counts_again_when_it_recovers() -> None:
     run = start(5e8, [*[NEAR] * 3, link(2)], 3000, patience_s=3600.0).go(2400.0)
     thin = run.world.learners["d"]
-    assert "d" in run.syncer.state.pace.too_slow and period(run) <= 24 and not thin.over_code
+    assert (
+        "d" in run.syncer.state.interval.too_slow
+        and sync_interval(run) <= 24
+        and not thin.over_code
+    )
     thin.island = replace(thin.island, link=NEAR)
-    assert not run.go(1200.0).syncer.state.pace.too_slow
+    assert not run.go(1200.0).syncer.state.interval.too_slow
     assert "d" in run.rounds[-1].names
 
 
@@ -297,9 +303,9 @@ def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
 @pytest.mark.slow
 def test_evaluation_does_not_change_who_is_waited_for() -> None:
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
-    assert "b" in run.syncer.state.pace.too_slow
+    assert "b" in run.syncer.state.interval.too_slow
     run["b"].evaluate(30.0)
-    assert "b" in run.go(20.0).syncer.state.pace.too_slow
+    assert "b" in run.go(20.0).syncer.state.interval.too_slow
 
 
 @pytest.mark.slow
@@ -307,7 +313,7 @@ def test_site_that_is_too_slow_is_not_waited_for_after_an_outage_either() -> Non
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     run["b"].cut_link()
     run.go(15.0)["b"].mend_link()
-    assert "b" in run.go(15.0).syncer.state.pace.too_slow
+    assert "b" in run.go(15.0).syncer.state.interval.too_slow
 
 
 @pytest.mark.slow
@@ -339,7 +345,7 @@ def test_bits_of_a_new_model_follow_its_link() -> None:
     for mbit_s, coding in ((200, USUAL), (24, "int2"), (200, USUAL), (70, "int2")):
         run["b"].island = replace(run["b"].island, link=link(mbit_s))
         assert codings(run.go(400.0)) == [coding, USUAL, coding]
-    assert "with 2 bits per value" in run.syncer.status()["pace"]
+    assert "with 2 bits per value" in run.syncer.status()["sync_interval_why"]
     assert min(finish(run).values()) > 0.9
 
 

@@ -476,7 +476,7 @@ def test_restored_cores_continue_exactly_as_before() -> None:
 
 # ---------------------------------------------------------------- refused events
 
-STEP = {"step": 9, "tokens": 900, "pace_s": 1.0}
+STEP = {"step": 9, "tokens": 900, "step_s": 1.0}
 
 
 @pytest.mark.parametrize(
@@ -487,9 +487,9 @@ STEP = {"step": 9, "tokens": 900, "pace_s": 1.0}
         (ev.InitialStored(7, "x"), "unasked"),
         (STEP | {"incarnation": 9}, "life_over"),
         (STEP | {"name": "z"}, "life_over"),
-        (STEP | {"pace_s": -1.0}, "malformed"),
-        (STEP | {"pace_s": float("nan")}, "malformed"),
-        (STEP | {"pace_s": 1e17}, "malformed"),
+        (STEP | {"step_s": -1.0}, "malformed"),
+        (STEP | {"step_s": float("nan")}, "malformed"),
+        (STEP | {"step_s": 1e17}, "malformed"),
         ({"incarnation": 9}, "life_over"),
         ({"step_age_s": float("inf")}, "malformed"),
         ({"fetch_s": 1e17}, "malformed"),
@@ -618,7 +618,7 @@ def facts(syncer: HandSyncer) -> object:
 @pytest.mark.parametrize("times", [1, 2, 5])
 def test_repeated_messages_change_nothing(times: int) -> None:
     syncer, once = HandSyncer("a", "b"), HandSyncer("a", "b")
-    standing = syncer.standing("a", step=2, tokens=200, pace_s=1.0)
+    standing = syncer.standing("a", step=2, tokens=200, step_s=1.0)
     once(standing)
     for _ in range(times):
         syncer(standing)

@@ -160,8 +160,8 @@ def test_with_k_all_a_learner_ten_times_slower_slows_all() -> None:
 @functools.cache
 def toy(receipt: str, tau: int) -> Run:
     """Four learners, P = H = 24, K = 1, half of them 18 % slower."""
-    paces = [1.0, 1.0, 1.18, 1.18]
-    return sail(paces, WIDE, P=24, H=24, tau=tau, receipt=receipt).go(140.0)
+    step_times_s = [1.0, 1.0, 1.18, 1.18]
+    return sail(step_times_s, WIDE, P=24, H=24, tau=tau, receipt=receipt).go(140.0)
 
 
 @pytest.mark.slow

@@ -67,11 +67,11 @@ def test_status_names_the_learners_in_a_merge() -> None:
     assert doing(state.fragments[0], state) == "merging work from a, b"
 
 
-@pytest.mark.parametrize("pace_s", [0.001, 1.0, 600.0])
+@pytest.mark.parametrize("step_s", [0.001, 1.0, 600.0])
 def test_calls_are_h_steps_apart_at_any_speed(
-    pace_s: float,
+    step_s: float,
 ) -> None:
-    syncer = HandSyncer("a", H=4, pace_s=pace_s)
+    syncer = HandSyncer("a", H=4, step_s=step_s)
     called = []
     for step in range(1, 20):
         if calls_in(syncer.steps(1)):
@@ -148,8 +148,8 @@ def eight() -> Run:
 def test_calls_are_almost_exactly_h_steps_apart(eight: Run) -> None:
     assert 22.7 <= eight.effective_h("a", 30.0) <= 24.0
     assert min(min(eight.call_gaps(name)) for name in eight.world.learners) >= 22
-    pacing = [min(gaps) for gaps in zip(*(eight.call_gaps(n) for n in "abcdefgh"), strict=True)]
-    assert min(pacing) >= 22, "the others may be one or two steps behind the fastest"
+    shortest = [min(gaps) for gaps in zip(*(eight.call_gaps(n) for n in "abcdefgh"), strict=True)]
+    assert min(shortest) >= 22, "the others may be one or two steps behind the fastest"
 
 
 @pytest.mark.slow
@@ -531,7 +531,7 @@ def test_huge_times_in_reports_do_not_delay_rounds_for_long(
     for _ in range(8):
         for _ in range(4):
             syncer.steps(1, "a", "b")
-            syncer.stepped("c", syncer.step["a"], syncer.step["a"] * 100, pace_s=1e5)
+            syncer.stepped("c", syncer.step["a"], syncer.step["a"] * 100, step_s=1e5)
             syncer.beat("c", fetch_s=1e5)
         round = syncer.fragment().round
         assert round is not None
@@ -545,7 +545,7 @@ def test_huge_times_in_reports_do_not_delay_rounds_for_long(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("upload_s", "shares"), [(2.0, (0.85, 0.8)), (40.0, (0.9, 0.0))])
-def test_rounds_wait_for_a_slow_link_only_if_it_keeps_pace(
+def test_rounds_wait_for_a_slow_link_only_if_it_keeps_up(
     upload_s: float, shares: tuple[float, float]
 ) -> None:
     run = sail([1.0, 1.0], P=4, H=24, tau="auto", receipt="overwrite")
@@ -557,7 +557,7 @@ def test_rounds_wait_for_a_slow_link_only_if_it_keeps_pace(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("times", "shares"), [(4.0, (0.85, 0.75)), (20.0, (0.9, 0.15))])
-def test_rounds_wait_for_slower_learners_that_keep_pace(
+def test_rounds_wait_for_slower_learners_that_keep_up(
     times: float, shares: tuple[float, float]
 ) -> None:
     run = sail([1.0, times, times, times], P=8, H=24, tau="auto", receipt="overwrite")

@@ -9,7 +9,7 @@ import pytest
 from atoll.core.learner.state import TRAINING
 from atoll.core.syncer.state import INITIAL
 from atoll.simulator.network import Island
-from core.test_scenarios_links import NEAR, STEP_S, finish, link, period, start
+from core.test_scenarios_links import NEAR, STEP_S, finish, link, start, sync_interval
 from pair import Run
 
 THIN = link(100)
@@ -48,7 +48,7 @@ def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
 def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> None:
     late = Island("b", STEP_S, link=THIN, joins_at_s=late_s)
     run = start(8e9, [NEAR, late], 2000).go(late_s)
-    assert run.syncer.state.pace.is_awaiting and period(run) == 204
+    assert run.syncer.state.interval.is_awaiting and sync_interval(run) == 204
     assert max(fragment.version for fragment in run.syncer.state.fragments) > 0
     assert training(run.go(30.0)) == {"a", "b"}
     assert finish(run)["b"] > 0.9 * run["b"].step / 2000
@@ -57,7 +57,7 @@ def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> 
 @pytest.mark.slow
 def test_rounds_shorten_when_an_expected_site_does_not_come() -> None:
     run = start(8e9, [NEAR, Island("b", STEP_S, joins_at_s=10**4)], 2000)
-    assert period(run.go(590.0)) == 204 and period(run.go(20.0)) <= 24
+    assert sync_interval(run.go(590.0)) == 204 and sync_interval(run.go(20.0)) <= 24
 
 
 def test_site_with_other_weights_waits_for_the_download() -> None:

@@ -49,7 +49,7 @@ def main() -> None:
                     with learner.merged():
                         values = gather(jobs.model.layout, fragment, tensors_of(model))
                     print(json.dumps([fragment, version, digest_of(values)]), file=out)
-            time.sleep(0.01)  # the pace of a step
+            time.sleep(0.01)  # the step time
     print(json.dumps({"left": name}), file=record.open("a"))
 
 

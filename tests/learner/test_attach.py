@@ -70,7 +70,7 @@ def test_attach_counts_steps_and_tokens_with_accumulation_and_evaluation(
         told = learner._counters
         assert (told.step, told.tokens) == (3, 3 * 2 * BATCH * CONTEXT)
         assert learner.loss is not None and 0.5 < learner.loss < 3
-        assert learner._counters.pace_s > 0, "steps have a pace though it evaluates between them"
+        assert learner._counters.step_s > 0, "steps are timed though it evaluates between them"
 
         def is_said() -> bool:
             return loop(model, optimizer, 0) == 0 and busy(syncer) == "evaluation"
@@ -129,7 +129,7 @@ def test_two_models_with_two_optimizers_are_one_learner(syncer: ScriptedSyncer) 
                 optimizer.step()
         told = learner._counters
         assert (told.step, told.tokens) == (3, 3 * 2 * BATCH)
-        assert learner._counters.pace_s > 0, "it does not evaluate at every step"
+        assert learner._counters.step_s > 0, "it does not evaluate at every step"
 
 
 def test_model_that_is_never_called_is_refused_with_the_fix(

@@ -32,7 +32,7 @@ STANDS = Standing(
     heard=40,
     step=41,
     tokens=920,
-    pace_s=0.25,
+    step_s=0.25,
     figures={"loss": 5.5, "rewards/mean": -1.0},
     busy="evaluation",
     troubles=("lossy",),
@@ -134,10 +134,10 @@ def test_json_without_an_object_is_refused() -> None:
         ("incarnation", "3"),
         ("incarnation", 1 << 53),
         ("incarnation", 10**400),
-        ("pace_s", -0.1),
-        ("pace_s", "inf"),
-        ("pace_s", None),
-        ("pace_s", 1e300),
+        ("step_s", -0.1),
+        ("step_s", "inf"),
+        ("step_s", None),
+        ("step_s", 1e300),
         ("lease", -1),
         ("troubles", ["a b"]),
     ],
@@ -202,9 +202,9 @@ def test_long_text_is_shortened_when_sent() -> None:
 
 
 def test_infinite_times_are_not_sent() -> None:
-    for pace_s in (float("inf"), float("-inf"), float("nan")):
+    for step_s in (float("inf"), float("-inf"), float("nan")):
         with pytest.raises(WireError):
-            encode(replace(STANDS, pace_s=pace_s))
+            encode(replace(STANDS, step_s=step_s))
     with pytest.raises(WireError):
         encode(replace(STANDS, leaving="\ud800"))
 

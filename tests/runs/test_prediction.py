@@ -108,10 +108,10 @@ def test_site_with_a_hopeless_link_is_left_out_with_the_speed_that_it_needs() ->
     setup = regions(2000.0)
     thin = replace(setup.sites[0], name="hut", up_mbit_s=4.0)
     found = predict(replace(setup, sites=(*setup.sites, thin)))
-    (has, needs), H = found.pace.too_slow["hut"], found.H
+    (has, needs), H = found.interval.too_slow["hut"], found.H
     assert found.setup.sites == setup.sites and has == pytest.approx(4.0)
     better = predict(replace(setup, sites=(*setup.sites, replace(thin, up_mbit_s=needs))))
-    assert not better.pace.too_slow and better.H <= 2 * H, "it may trade steps for more bits"
+    assert not better.interval.too_slow and better.H <= 2 * H, "it may trade steps for more bits"
 
 
 def test_planned_traffic_is_the_encoded_model_once_per_round() -> None:

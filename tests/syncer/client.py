@@ -358,11 +358,11 @@ class Client:
                 return news
         return None
 
-    def train(self, steps: int = 1, tokens: int = 100, pace_s: float = 0.05) -> None:
+    def train(self, steps: int = 1, tokens: int = 100, step_s: float = 0.05) -> None:
         for _ in range(steps):
             self.step += 1
             self.tokens += tokens
-            self.say(step=self.step, tokens=self.tokens, pace_s=pace_s, figures={"loss": 2.5})
+            self.say(step=self.step, tokens=self.tokens, step_s=step_s, figures={"loss": 2.5})
 
     def announce(self, cut: Cut) -> None:
         """Say that a cut is being uploaded. A real learner lists only a few."""

@@ -11,7 +11,7 @@ from torch import nn
 
 import atoll
 from atoll.core.ids import USUAL
-from atoll.core.pace import Pace
+from atoll.core.sync_interval import SyncInterval
 from atoll.runs.parameters import from_store, from_syncer
 from atoll.store.log.entries import NewVersion
 from atoll.store.log.reader import blobs_of, read_run
@@ -73,14 +73,14 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All weights move alike, so even two bits lose nothing."""
-    pace = Pace()
-    monkeypatch.setattr("atoll.core.syncer.pacing.pace_of", lambda *_: pace)
+    interval = SyncInterval()
+    monkeypatch.setattr("atoll.core.syncer.intervals.interval_for", lambda *_: interval)
     # Otherwise, if the syncer's disk stalls for a second, that much work would be scaled down.
     monkeypatch.setattr("atoll.core.syncer.contributions.MANY_ROUNDS", 1 << 30)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
         for up, down in ((USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)):
-            pace = Pace(down_coding=down, up_codings={"a": up})
+            interval = SyncInterval(down_coding=down, up_codings={"a": up})
             counter.train(8)
         counter.finish(blobs)
         merges = [fact.merge for fact in read_run(blobs).facts if isinstance(fact, NewVersion)]
@@ -92,8 +92,8 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
 def test_cut_that_claims_fewer_bits_than_it_has_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pace = Pace(up_codings={"a": "int2"})
-    monkeypatch.setattr("atoll.core.syncer.pacing.pace_of", lambda *_: pace)
+    interval = SyncInterval(up_codings={"a": "int2"})
+    monkeypatch.setattr("atoll.core.syncer.intervals.interval_for", lambda *_: interval)
     monkeypatch.setattr("atoll.learner.driver.codec_of", lambda _, usual: usual)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter = Counter(operators_invite(service.address.port))

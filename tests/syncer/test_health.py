@@ -12,7 +12,7 @@ from atoll.observe.health import LOSSES, Health
 from atoll.observe.merged_share import MergedShares
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
-LEARNER = {"state": "live", "step": 50, "tokens": 5000, "pace_s": 0.5}
+LEARNER = {"state": "live", "step": 50, "tokens": 5000, "step_s": 0.5}
 LEARNER |= {"incarnation": 1, "in_model": 0}
 
 
@@ -26,7 +26,7 @@ def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, A
         "degraded": "",
         "trouble": "",
         "remark": "",
-        "period": PROTOCOL.H,
+        "sync_interval": PROTOCOL.H,
         "why": "enough",
         "merged": merged,
         "budget": 100_000,
@@ -144,7 +144,7 @@ def test_single_fragment_without_merges_is_named() -> None:
 
 def test_long_and_abandoned_rounds_are_still_healthy() -> None:
     """Rounds take three minutes, and the first fragment misses two of them."""
-    health, learner = Health(PROTOCOL), LEARNER | {"step": 9, "tokens": 900, "pace_s": 20.0}
+    health, learner = Health(PROTOCOL), LEARNER | {"step": 9, "tokens": 900, "step_s": 20.0}
     for second in range(0, 1800, 10):
         turn = second // 180
         versions = fragments(turn if turn < 4 else max(3, turn - 2), turn)
@@ -153,7 +153,7 @@ def test_long_and_abandoned_rounds_are_still_healthy() -> None:
 
 
 def test_run_without_steps_is_not_late() -> None:
-    health, joining = Health(PROTOCOL), {"state": "live", "step": 0, "tokens": 0, "pace_s": 0.0}
+    health, joining = Health(PROTOCOL), {"state": "live", "step": 0, "tokens": 0, "step_s": 0.0}
     for second in range(0, 300, 10):
         found = health.judge(float(second), status(0, 0, learners={"a": joining}))
         assert found["state"] == "healthy"

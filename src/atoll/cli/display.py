@@ -149,8 +149,8 @@ def _site_lines(progress: Progress) -> list[str]:
         words = [f"  {name:<{max(map(len, names))}}", f"{doing:<10}"]
         if account.share_of(name):
             words.append(f"{account.share_of(name):4.0%} of the training")
-        if learner.get("pace_s") and learner["state"] != AWAY:
-            words.append(f"{learner['pace_s']:.2f} s a step")
+        if learner.get("step_s") and learner["state"] != AWAY:
+            words.append(f"{learner['step_s']:.2f} s a step")
             if "loss" in learner["figures"]:
                 words.append(f"loss {learner['figures']['loss']:.4g}")
         lines.append("  ".join(words))

@@ -16,7 +16,7 @@ from atoll.core.ids import USUAL
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.syncer.causes import shown_links, shown_speed
-from atoll.core.syncer.pacing import WITH_BITS, reason
+from atoll.core.syncer.intervals import WITH_BITS, reason
 from atoll.runs.prediction import HOUR_S, MEGABIT_BYTES, Prediction, predict, setup_from
 from atoll.runs.run_folder import file_of_run
 from atoll.runs.sites import read_setup
@@ -160,14 +160,14 @@ def document(predicted: Prediction) -> dict[str, Any]:
     """What `--json` prints."""
     return {
         "command": "plan",
-        "period": predicted.H,
-        "first_period": predicted.first_H,
+        "sync_interval": predicted.H,
+        "first_sync_interval": predicted.first_H,
         "fragments": predicted.P,
         "uplinks": {site.name: predicted.uplink_of(site) for site in predicted.setup.sites},
         "downlink": predicted.downlink,
         "rounds": predicted.extent.rounds,
         "outlook": [outlook(predicted.extent)] if is_short(predicted.extent) else [],
-        "too_slow": {name: needs for name, (_, needs) in predicted.pace.too_slow.items()},
+        "too_slow": {name: needs for name, (_, needs) in predicted.interval.too_slow.items()},
         **{name: getattr(predicted, name) for name in FIGURES},
     }
 
@@ -177,8 +177,8 @@ def _show(predicted: Prediction) -> None:
     setup = predicted.setup
     if predicted.trouble:
         print(f"This run won't work: {predicted.trouble}.\n")
-    if predicted.pace.too_slow:
-        sites = ", ".join(shown_links(predicted.pace.too_slow).values())
+    if predicted.interval.too_slow:
+        sites = ", ".join(shown_links(predicted.interval.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
     fullest = max(setup.sites, key=predicted.fullness)
     usual, at_first = predicted.fullness(fullest), predicted.at_first.fullness(fullest)
@@ -312,16 +312,18 @@ def _other_rounds(predicted: Prediction) -> tuple[str, str]:
 
 def _why_that_long(predicted: Prediction) -> str:
     took = short_duration(predicted.round_s)
-    if predicted.pace.steps < predicted.H and predicted.pace.coding == USUAL:
+    if predicted.interval.steps < predicted.H and predicted.interval.coding == USUAL:
         first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
         return f"{took}, which is the usual{first}"
-    why = reason(replace(predicted.pace, alike_mbit_s=()))  # unlike a run, we know which link it is
-    if predicted.pace.link and predicted.is_syncers_link_full:
+    why = reason(
+        replace(predicted.interval, alike_mbit_s=())
+    )  # unlike a run, we know which link it is
+    if predicted.interval.link and predicted.is_syncers_link_full:
         why = "of the syncer's link"
-    if predicted.pace.link is None and not predicted.pace.is_awaiting:
+    if predicted.interval.link is None and not predicted.interval.is_awaiting:
         cores, usual = predicted.setup.syncer.cores, usual_H(len(predicted.setup.sites))
         why += f": it has {cores} cores, and {usual} steps need {cores * predicted.H // usual}"
-    return f"{took}{WITH_BITS[predicted.pace.coding]}, because {why}"
+    return f"{took}{WITH_BITS[predicted.interval.coding]}, because {why}"
 
 
 def _rates(up_bytes_s: float, down_bytes_s: float) -> str:

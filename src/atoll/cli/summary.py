@@ -135,7 +135,7 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
         tokens_per_s=health.get("tokens_per_s"),
         merges=status.get("tally", {}).get("merges"),
         last_merge_s=health.get("last_merge_s"),
-        sync_interval=status.get("period"),
+        sync_interval=status.get("sync_interval"),
         bytes_in=counts.get("bytes_in"),
         bytes_out=counts.get("bytes_out"),
         cost=status.get("cost"),
@@ -157,7 +157,7 @@ def _site(learner: LearnerStatus, share: float) -> SiteSummary:
         trouble=learner.get("trouble") or None,
         process=learner.get("process", ""),
         step=learner["step"],
-        step_s=learner["pace_s"] or None,
+        step_s=learner["step_s"] or None,
         tokens=learner["tokens"],
         merged_tokens=learner.get("in_model", 0),  # its `merged` also counts lost work
         share=share,

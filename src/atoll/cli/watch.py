@@ -168,8 +168,8 @@ def _learners(status: Status) -> Table:
         table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
         state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))
-        tokens, pace = f"{learner['tokens']:,}", f"{learner['pace_s']:.2f}"
+        tokens, step_time = f"{learner['tokens']:,}", f"{learner['step_s']:.2f}"
         share = f"{account.share_of(name):.0%}" if name in account.sites else ""
         loss = f"{learner['figures']['loss']:.3f}" if "loss" in learner["figures"] else ""
-        table.add_row(name, state, str(learner["step"]), tokens, pace, loss, share)
+        table.add_row(name, state, str(learner["step"]), tokens, step_time, loss, share)
     return table

@@ -16,7 +16,7 @@ LONGEST_NAME = 64
 is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
 """Whether a string is a valid learner name. Names appear in paths and in cut IDs."""
 Coding = Literal["usual", "int2"]
-"""How a cut or a version travels: in the run's own codec, or with fewer bits (`pace.py`)."""
+"""How a cut or a version travels: in the run's codec, or with fewer bits (`sync_interval.py`)."""
 USUAL: Final = "usual"
 
 
@@ -38,8 +38,8 @@ class Cut:
 
     The work is the difference from version `base`: `steps` steps, from `first_token` to `end_token`
     in the learner's own count. `call` is the round that asked for the cut (0 if the learner took it
-    because it is leaving). `at_step` is the step at which it was taken, and `period` is how many
-    steps the links needed for a round at that time.
+    because it is leaving). `at_step` is the step at which it was taken, and `sync_interval` is how
+    many steps the links needed for a round at that time.
     """
 
     id: CutId
@@ -50,7 +50,7 @@ class Cut:
     steps: int
     call: int
     at_step: int
-    period: int = 0
+    sync_interval: int = 0
     coding: Coding = USUAL
 
     @property

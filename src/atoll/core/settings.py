@@ -99,7 +99,7 @@ class ProtocolSettings:
     max_staleness: int = field(default=2, metadata=INTERNAL)
     """A cut is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
-    """Late work that spans more steps than this is dropped. "auto": two periods."""
+    """Late work that spans more steps than this is dropped. "auto": two sync intervals."""
     look_ahead: int = field(default=1, metadata=INTERNAL)
     """A fragment's first call goes out this many steps early, to arrive in time."""
     busy_after_steps: float = field(default=3.0, metadata=INTERNAL)
@@ -152,28 +152,28 @@ class ProtocolSettings:
             return replace(self, P=P)
         return replace(self, P=P, first_H=max(self.first_H, _fewest_first_steps(P)))
 
-    def age_limit_steps(self, paced_steps: int) -> int:
-        """`max_age_steps` as a number, if the links need `paced_steps` for a round."""
-        return 2 * max(self.H, paced_steps) if self.max_age_steps == "auto" else self.max_age_steps
+    def age_limit_steps(self, needed_steps: int) -> int:
+        """`max_age_steps` as a number, if the links need `needed_steps` for a round."""
+        return 2 * max(self.H, needed_steps) if self.max_age_steps == "auto" else self.max_age_steps
 
-    def is_too_old(self, staleness: int, num_steps: int, paced_steps: int) -> bool:
+    def is_too_old(self, staleness: int, num_steps: int, needed_steps: int) -> bool:
         """Whether to refuse these steps, on top of a version that is `staleness` merges old.
 
         Being one version behind is normal: the learner missed a single round. But a long cut on an
         even older base would pull the model back to where it was long ago.
         """
-        return staleness > 1 and num_steps > self.age_limit_steps(paced_steps)
+        return staleness > 1 and num_steps > self.age_limit_steps(needed_steps)
 
-    def tau_limit_steps(self, paced_steps: int) -> int:
+    def tau_limit_steps(self, needed_steps: int) -> int:
         """The most steps that `tau = "auto"` may take."""
-        return max(1, max(self.H, paced_steps) // 2)
+        return max(1, max(self.H, needed_steps) // 2)
 
-    def period_steps(self, version: int, paced_steps: int = 0) -> int:
+    def interval_steps(self, version: int, needed_steps: int = 0) -> int:
         """The steps between two rounds of a fragment at this version."""
         if self.first_H == "H" or version >= self.growing_rounds:
-            return max(self.H, paced_steps)
+            return max(self.H, needed_steps)
         grown = (self.H - self.first_H) * max(0, version) // self.growing_rounds
-        return max(self.first_H + grown, paced_steps)
+        return max(self.first_H + grown, needed_steps)
 
     @property
     def shortest_H(self) -> int:  # noqa: N802  # the method's own letter
@@ -181,13 +181,13 @@ class ProtocolSettings:
         overlap = 0 if self.tau == "auto" else self.tau
         return min(self.H, max(self.H // 4, _fewest_first_steps(self.P), overlap + 1))
 
-    def rounds_within(self, num_steps: int, paced_steps: int = 0) -> int:
+    def rounds_within(self, num_steps: int, needed_steps: int = 0) -> int:
         """How many rounds a fragment gets in the first `num_steps` steps of a run, rounded up."""
         version = 0
         while num_steps > 0 and version < self.growing_rounds:
-            num_steps -= self.period_steps(version, paced_steps)
+            num_steps -= self.interval_steps(version, needed_steps)
             version += 1
-        return version + math.ceil(max(0, num_steps) / max(self.H, paced_steps))
+        return version + math.ceil(max(0, num_steps) / max(self.H, needed_steps))
 
     def installs_at_a_boundary(self, tau: int) -> int:
         """How many fragments may be installed between two steps: as many as arrive in tau steps.
@@ -195,13 +195,13 @@ class ProtocolSettings:
         A lower limit would delay some installs. A higher one would make the first step after an
         outage slow.
         """
-        return math.ceil(tau * self.P / self.period_steps(0))
+        return math.ceil(tau * self.P / self.interval_steps(0))
 
     def first_offset_steps(self, fragment: int) -> int:
         """The step of a fragment's first call. First calls are spread over the first H steps."""
-        first_period = self.period_steps(0)
-        offset = fragment * first_period // self.P
-        return offset if offset > 0 else first_period  # at step 0, there is no work to merge
+        first_sync_interval = self.interval_steps(0)
+        offset = fragment * first_sync_interval // self.P
+        return offset if offset > 0 else first_sync_interval  # at step 0, there is no work to merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,7 +262,9 @@ class RunSettings:
     fragment_sizes: tuple[int, ...] = field(default=(), metadata=INTERNAL)
     """Elements per fragment, used to weight averages over fragments. Empty means equal sizes."""
     up_bytes: int = field(default=0, metadata=INTERNAL)
-    """What a learner uploads in a round of all fragments. With 0, links don't set the pace."""
+    """What a learner uploads in a round of all fragments. With 0, links don't set the sync
+    interval.
+    """
     down_bytes: int = field(default=0, metadata=INTERNAL)
     """What it downloads."""
     coding_sizes: dict[Coding, float] = field(default_factory=dict, hash=False, metadata=INTERNAL)
@@ -400,7 +402,7 @@ def _check_protocol(settings: ProtocolSettings) -> None:
             )
     if tau != "auto":
         _whole("tau", tau, least=1, word="auto")
-        for name, steps in (("H", H), ("first_H", settings.period_steps(0))):
+        for name, steps in (("H", H), ("first_H", settings.interval_steps(0))):
             if tau >= steps > 1:
                 fix = f"set {name} to at least {tau + 1}"
                 raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")

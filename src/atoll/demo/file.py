@@ -1,7 +1,7 @@
 """A demo file: a run file with two more tables, which only the demo reads.
 
     [train] [train.model] ...   the built-in trainer's settings (`demo/trainer/settings.py`)
-    [local]                     how many learners to start, and at what pace
+    [local]                     how many learners to start, and their step time
 
 The tables become the sites' command, so the run sees a trainer like any other.
 """

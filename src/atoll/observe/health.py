@@ -26,8 +26,8 @@ FINISHED = "finished"
 FAILED = "failed"
 STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED, FAILED)
 
-LATE_PERIODS = 2
-"""The run counts as stopped after this many periods without a merge."""
+LATE_INTERVALS = 2
+"""The run counts as stopped after this many sync intervals without a merge."""
 SHORTEST_LATE_S = 10.0
 MISSED_TURNS = 4
 """Fragments take turns. A fragment is stuck if it hasn't been merged for more than `LEFT_BEHIND_S`,
@@ -185,12 +185,12 @@ class Health:
 
     def _late_s(self, status: Status) -> float:
         """How long the run may go without a merge."""
-        paces = sorted(
-            learner["pace_s"] for learner in status["learners"].values() if _is_training(learner)
+        times_s = sorted(
+            learner["step_s"] for learner in status["learners"].values() if _is_training(learner)
         )
         # A round needs K learners, so the slowest of the K fastest sets its length.
-        pace_s = max(paces[: self.protocol.quorum], default=0.0)
-        return max(SHORTEST_LATE_S, LATE_PERIODS * status["period"] * pace_s)
+        step_s = max(times_s[: self.protocol.quorum], default=0.0)
+        return max(SHORTEST_LATE_S, LATE_INTERVALS * status["sync_interval"] * step_s)
 
 
 def _lines(*texts: str) -> str:
@@ -198,7 +198,7 @@ def _lines(*texts: str) -> str:
 
 
 def _is_training(learner: LearnerStatus) -> bool:
-    return bool(learner["state"] == LIVE and learner["step"] and learner["pace_s"] > 0)
+    return bool(learner["state"] == LIVE and learner["step"] and learner["step_s"] > 0)
 
 
 def _left_s(status: Status, tokens_per_s: float) -> float | None:
@@ -214,7 +214,7 @@ def _left_s(status: Status, tokens_per_s: float) -> float | None:
 def _tokens_per_s(status: Status) -> float:
     """The combined throughput of all learners, at their current speed."""
     return math.fsum(
-        learner["tokens"] / learner["step"] / learner["pace_s"]
+        learner["tokens"] / learner["step"] / learner["step_s"]
         for learner in status.get("learners", {}).values()
         if _is_training(learner)
     )

@@ -17,11 +17,11 @@ from atoll.core.syncer.causes import UNMERGED
 from atoll.core.syncer.roster import AWAY
 from atoll.observe.status import LearnerStatus
 
-NEW_PERIODS, UNMERGED_S = 2, 15.0
-"""Work may be on its way for so many periods, or this long. That must exceed `silence_s`, because a
-learner whose link is down counts as live for that long."""
-WINDOW_PERIODS, WINDOW_S = 8, 60.0
-"""The share is measured over this many periods, or this long if that is longer."""
+NEW_INTERVALS, UNMERGED_S = 2, 15.0
+"""Work may be on its way for so many sync intervals, or this long. That must exceed `silence_s`,
+because a learner whose link is down counts as live for that long."""
+WINDOW_INTERVALS, WINDOW_S = 8, 60.0
+"""The share is measured over this many sync intervals, or this long if that is longer."""
 LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
 """A site is behind below the first, until it is above the second. One threshold would flap."""
 MAX_SAMPLES = 100
@@ -39,16 +39,16 @@ class MergedShares:
     """Call `behind` with every new status."""
 
     def __init__(self) -> None:
-        self._period = 1
+        self._sync_interval = 1
         self._samples: dict[tuple[str, int], deque[_Sample]] = {}
         """By learner and incarnation. Counts start again with each life."""
         self._behind: dict[str, Reason] = {}
 
     def behind(
-        self, now_s: float, learners: Mapping[str, LearnerStatus], period: int
+        self, now_s: float, learners: Mapping[str, LearnerStatus], sync_interval: int
     ) -> dict[str, Reason]:
-        """The sites that are behind, each with its share. `period` is in steps."""
-        self._period = period
+        """The sites that are behind, each with its share. `sync_interval` is in steps."""
+        self._sync_interval = sync_interval
         before, self._samples = self._samples, {}
         was_behind, self._behind = self._behind, {}
         for name, learner in learners.items():
@@ -71,11 +71,11 @@ class MergedShares:
             samples.popleft()
 
     def _windows_between(self, then: _Sample, now: _Sample) -> float:
-        by_steps = (now.step - then.step) / (WINDOW_PERIODS * self._period)
+        by_steps = (now.step - then.step) / (WINDOW_INTERVALS * self._sync_interval)
         return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
 
     def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
-        num_steps, num_on_their_way = now.step - then.step, NEW_PERIODS * self._period
+        num_steps, num_on_their_way = now.step - then.step, NEW_INTERVALS * self._sync_interval
         if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
             return False
         due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps

@@ -93,12 +93,12 @@ class StatusCollector(Collector):
 
     def _learners(self) -> Iterator[Metric]:
         step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])
-        pace = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
+        step_time = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
         text = "Loss, and figures from learner.show"
         shown = GaugeMetricFamily("atoll_learner_figure", text, labels=["learner", "figure"])
         for name, learner in self._status.get("learners", {}).items():
             step.add_metric([name], learner["step"])
-            pace.add_metric([name], learner["pace_s"])
+            step_time.add_metric([name], learner["step_s"])
             for figure, value in learner["figures"].items():
                 shown.add_metric([name, figure], value)
-        yield from (step, pace, shown)
+        yield from (step, step_time, shown)

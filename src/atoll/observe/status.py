@@ -52,7 +52,7 @@ class LearnerStatus(TypedDict, total=False):
     tokens: int
     merged: int
     in_model: int
-    pace_s: float
+    step_s: float
     figures: Mapping[str, float]
     """The loss, and whatever the loop shows."""
     arrive_s: float

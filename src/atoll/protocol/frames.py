@@ -32,7 +32,7 @@ _decoders: dict[type, msgspec.json.Decoder[Any]] = {
 def encode(message: Standing | News) -> str:
     """Encode a message as a text frame."""
     if isinstance(message, Standing):
-        times = (message.pace_s, message.step_age_s, message.fetch_s)
+        times = (message.step_s, message.step_age_s, message.fetch_s)
         if not all(map(math.isfinite, times)):  # JSON would encode them as null
             raise WireError("malformed", "a time in a Standing message is not finite")
     for name, longest in CLIPPED.items():

@@ -49,14 +49,15 @@ _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step cut version ahead tokens lease "
     "step epoch first_row merged merged_cut budget fragment tau base heard versions "
-    "up_bytes_s down_bytes_s backlog period lease_items step_size steps_ahead origins done_step "
+    "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
+    "done_step "
     "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped "
     "tokens_before rows first_rows sample stream_row added_at num_sites rounds"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     "merged_in": _from(-1, LARGEST),
-    **dict.fromkeys(("pace_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
+    **dict.fromkeys(("step_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
     **dict.fromkeys(
         ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _from(0, 1e18)
     ),

@@ -17,7 +17,16 @@ from atoll.protocol.constants import FORMAT, Formatted
 T = TypeVar("T")
 
 OLD_NAMES = {
+    "duration_s": "period_s",
+    "fitted_s": "paced_s",
+    "interval": "pace",
+    "needed_intervals": "paces",
     "non_iid_why": "unlike_why",
+    "step_s": "pace_s",
+    "sync_interval": "period",
+    "sync_interval_why": "pace",
+    "sync_intervals": "periods",
+    "told_interval": "told_period",
 }
 """For today's name of a field, the one that it had in format 13."""
 

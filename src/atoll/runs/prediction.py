@@ -21,9 +21,9 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta
 
 from atoll.core.marks import division_of
-from atoll.core.pace import Pace
 from atoll.core.quality import LAST_ROUND, Extent
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
+from atoll.core.sync_interval import SyncInterval
 from atoll.merger.machine import STATE_SHARE, UPLOAD_SHARE
 from atoll.merger.pool import num_processes
 from atoll.observe.tape.record import KEPT_BYTES
@@ -190,7 +190,7 @@ class Prediction:
     uplink: Codec
     """The most bits that any site sends. The syncer's needs are estimated with these."""
     downlink: Codec
-    pace: Pace = field(default_factory=Pace)
+    interval: SyncInterval = field(default_factory=SyncInterval)
     """Why rounds take that long. The sites that are too slow aren't in `setup`."""
     played_s: float = 0.0
     """How long the run takes without interruptions."""
@@ -254,7 +254,7 @@ class Prediction:
 
     def uplink_of(self, site: PredictedSite) -> Codec:
         """How this site will encode its work."""
-        return codec_of(self.pace.up_coding(site.name), self.uplink)
+        return codec_of(self.interval.up_coding(site.name), self.uplink)
 
     @property
     def is_syncers_link_full(self) -> bool:
@@ -588,7 +588,7 @@ def _at_its_shortest(setup: Setup) -> Prediction:
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
     protocol = settings.protocol.for_model(setup.params)
     codecs = (settings.uplink, settings.merge.downlink_codec)
-    return Prediction(setup, protocol.P, protocol.H, protocol.period_steps(0), *codecs)
+    return Prediction(setup, protocol.P, protocol.H, protocol.interval_steps(0), *codecs)
 
 
 def job_of(setup: Setup) -> TrainingJob:
@@ -647,19 +647,19 @@ def predict(setup: Setup) -> Prediction:
 def _played(setup: Setup) -> Prediction:
     shortest = _at_its_shortest(setup)
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
-    pace = played.pace
+    interval = played.interval
     serving_s = shortest.P * played.world.syncer.core.state.serving_s
-    needed_steps = max(pace.steps, round(serving_s / shortest.step_s))
-    counting = tuple(site for site in setup.sites if site.name not in pace.too_slow)
-    uplinks = [codec_of(pace.up_coding(site.name), shortest.uplink) for site in counting]
+    needed_steps = max(interval.steps, round(serving_s / shortest.step_s))
+    counting = tuple(site for site in setup.sites if site.name not in interval.too_slow)
+    uplinks = [codec_of(interval.up_coding(site.name), shortest.uplink) for site in counting]
     return replace(
         shortest,
         uplink=max(uplinks, key=lambda codec: BITS[codec]),
-        downlink=codec_of(pace.down_coding, shortest.downlink),
+        downlink=codec_of(interval.down_coding, shortest.downlink),
         setup=replace(setup, sites=counting),
         H=max(shortest.H, needed_steps),
         first_H=max(shortest.first_H, needed_steps),
-        pace=pace,
+        interval=interval,
         played_s=played.took_s,
         start_s=played.start_s,
         tau=played.tau,

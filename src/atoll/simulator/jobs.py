@@ -14,9 +14,9 @@ from atoll.core.effects import Effect, Merge
 from atoll.core.events import Arrived, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
-from atoll.core.pace import Pace
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
+from atoll.core.sync_interval import SyncInterval
 from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
@@ -27,7 +27,7 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 ENOUGH_STEPS, ENOUGH_ROUNDS = 600, 3
-"""After this many, a run has found its pace, and the rest can be extrapolated."""
+"""After this many, a run has found its sync interval, and the rest can be extrapolated."""
 MOST_EVENTS = 80_000
 """They take about five seconds."""
 
@@ -118,7 +118,7 @@ class PlayedJob:
         """When version 0 was saved, and every site that wasn't too slow had begun to train."""
         self.skipped_s = 0.0
         """The time that `play_enough` has extrapolated."""
-        self.pace, self.tau = Pace(), 1
+        self.interval, self.tau = SyncInterval(), 1
         """Those of the last round in which no site was missing or catching up."""
         self.world.recorders.append(self._note_round)
 
@@ -126,10 +126,10 @@ class PlayedJob:
         if not isinstance(event, Arrived):
             return
         state = self.world.syncer.core.state
-        round, link = state.fragments[event.cut.fragment].round, state.pace.link
-        is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
-        if not (is_passing and self.pace.steps):
-            self.pace, self.tau = state.pace, round.tau if round else self.tau
+        round, link = state.fragments[event.cut.fragment].round, state.interval.link
+        is_passing = state.interval.is_awaiting or (link is not None and link.is_catching_up)
+        if not (is_passing and self.interval.steps):
+            self.interval, self.tau = state.interval, round.tau if round else self.tau
 
     @property
     def took_s(self) -> float:
@@ -152,7 +152,7 @@ class PlayedJob:
                 return True
             num_steps = sum(node.step for node in world.learners.values())
             has_rounds = state.tally.merges >= ENOUGH_ROUNDS * world.settings.P
-            return num_steps >= ENOUGH_STEPS and has_rounds and not state.pace.is_awaiting
+            return num_steps >= ENOUGH_STEPS and has_rounds and not state.interval.is_awaiting
 
         world.run_until(has_seen_enough, math.inf)
         if state.phase in (INITIAL, TRAINING):
@@ -175,7 +175,7 @@ class PlayedJob:
         self.start_s = world.clock.now_s
 
     def _counting(self) -> list[Island]:
-        too_slow = self.world.syncer.core.state.pace.too_slow
+        too_slow = self.world.syncer.core.state.interval.too_slow
         return [island for island in self.job.islands if island.name not in too_slow]
 
     def _tokens_s(self, island: Island) -> float:

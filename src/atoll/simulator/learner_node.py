@@ -72,7 +72,7 @@ class LearnerNode:
         """The tokens that all of its processes know of."""
         self.step = 0
         self.tokens = 0
-        self.pace_s = 0.0
+        self.step_s = 0.0
         self.waiting: list[Callable[[], None]] = []
         self.over_code = ""
         self.own_bases: set[int] = set()
@@ -232,7 +232,7 @@ class LearnerNode:
         self._agreed_tokens = self.tokens
         self.tokens += self._train()
         self.step += 1
-        self._pace()
+        self._time_step()
         self._use_data()
         is_alone = self.island.num_processes == 1
         must_stop = self._must_stop if is_alone else self._is_about_to_stop
@@ -249,11 +249,11 @@ class LearnerNode:
         else:
             self._schedule_step()
 
-    def _pace(self) -> None:
+    def _time_step(self) -> None:
         """Like a real loop, it only knows its step time after the second step."""
         if self.step > 1:
-            self.pace_s = self.pace_s or self.island.step_s
-            self.pace_s += 0.2 * (self.island.step_s - self.pace_s)
+            self.step_s = self.step_s or self.island.step_s
+            self.step_s += 0.2 * (self.island.step_s - self.step_s)
 
     def _cross_soon(self) -> None:
         def cross() -> None:
@@ -301,7 +301,7 @@ class LearnerNode:
         num_in_use = 0 if is_alone else len(cuts) + len(installs)
         self._make_ready(MAX_BUFFERS - num_in_use)
         steps_ahead = 0 if self.has_stopped else 1 if is_alone else 2
-        counts = (self.step, self._agreed_tokens, self.pace_s)
+        counts = (self.step, self._agreed_tokens, self.step_s)
         figures = self.world.payload.figures(self.name)
         leases = (self.leases.lease, LEASES_AHEAD if self._reads_leases else 0)
         self.tell(ev.Boundary(*counts, cuts, installs, figures, steps_ahead, *leases))
@@ -428,7 +428,7 @@ class LearnerNode:
     def _measure(self, took_s: float, **speed: float) -> None:
         """A transfer has begun, so the core soon hears how fast that direction is."""
         if not self.world.run.up_bytes:
-            return  # links don't set the pace of this run
+            return  # links don't set the sync interval of this run
         # For a simulated link, 0 means no limit. For the core, it means not measured.
         measured = {name: round(bytes_s) or UNLIMITED_BYTES_S for name, bytes_s in speed.items()}
 

@@ -40,7 +40,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Island:
-    """One learner of a simulated run: its pace, its link, and when it has loaded and joins."""
+    """One learner of a simulated run: its step time, its link, and when it has loaded and joins."""
 
     name: str
     step_s: float = 1.0

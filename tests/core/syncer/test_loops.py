@@ -34,11 +34,11 @@ PLAN = loop()
 class Scripts(Payload):
     """A whole batch takes a site's `step_s`. Each script's rate falls from 1 to 0."""
 
-    def __init__(self, *paces_s: float, **run: Any) -> None:
+    def __init__(self, *step_times_s: float, **run: Any) -> None:
         super().__init__()
-        self.run: Run = sail(paces_s, run={"budget_tokens": 0, **run})
+        self.run: Run = sail(step_times_s, run={"budget_tokens": 0, **run})
         self.run.world.payload = self
-        self.whole_s = dict(zip("abcd", paces_s, strict=False))
+        self.whole_s = dict(zip("abcd", step_times_s, strict=False))
         self.plans = dict.fromkeys(self.whole_s, PLAN)
         self.num_rows = 0
 
@@ -67,11 +67,11 @@ class Scripts(Payload):
         return NUM_STEPS * self.whole_s["a"] / self.run.world.clock.now_s
 
 
-@pytest.mark.parametrize(("pace_s", "rows", "speed"), [(4, (16, 16), 1.9), (8, (22, 10), 1.35)])
+@pytest.mark.parametrize(("step_s", "rows", "speed"), [(4, (16, 16), 1.9), (8, (22, 10), 1.35)])
 def test_slices_follow_the_speeds_and_add_up_to_one_machines_rows(
-    pace_s: float, rows: tuple[int, int], speed: float
+    step_s: float, rows: tuple[int, int], speed: float
 ) -> None:
-    scripts = Scripts(4, pace_s)
+    scripts = Scripts(4, step_s)
     scripts.run.go(100)
     assert (scripts.rows_of("a"), scripts.rows_of("b")) == rows
     assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx((1.41, 1), abs=0.11)
@@ -159,12 +159,12 @@ def test_sites_that_are_all_restarted_are_all_waited_for() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pace_s", "comes_s", "is_awaited"), [(4, 60, True), (4, 150, False), (40, 200, True)]
+    ("step_s", "comes_s", "is_awaited"), [(4, 60, True), (4, 150, False), (40, 200, True)]
 )
 def test_slice_is_kept_for_a_site_that_starts_a_little_later(
-    pace_s: int, comes_s: int, is_awaited: bool
+    step_s: int, comes_s: int, is_awaited: bool
 ) -> None:
-    scripts = Scripts(pace_s, pace_s)
+    scripts = Scripts(step_s, step_s)
     run = scripts.run.go(0)
     run["b"].kill()
     run.go(comes_s)

@@ -769,7 +769,7 @@ def test_kind_of_record_from_an_older_version_changes_nothing() -> None:
 
 # ---------------------------------------------------------------- invalid and random events
 
-STEP = {"step": 1, "tokens": 10, "pace_s": 1.0}
+STEP = {"step": 1, "tokens": 10, "step_s": 1.0}
 GARBAGE = [
     ev.Disconnected("a", "another process", ""),
     ev.Persisted(12345),
@@ -780,8 +780,8 @@ GARBAGE = [
     STEP | {"name": "nobody"},
     STEP | {"tokens": -10},
     STEP | {"step": -1},
-    STEP | {"pace_s": float("nan")},
-    STEP | {"pace_s": float("inf")},
+    STEP | {"step_s": float("nan")},
+    STEP | {"step_s": float("inf")},
     {"incarnation": 99},
     {"step_age_s": float("nan")},
     {"step_age_s": -1.0},
@@ -858,7 +858,7 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
     number = (present.said.number if present else 0) + dice.choice([-1, 1, 1, 1])
     heard = (core.state.epoch, dice.randint(0, core.state.number))
     stands = Standing(name, process, LAYOUT, number, life, *heard)
-    steps = replace(stands, step=tokens // 10, tokens=tokens, pace_s=1.0)
+    steps = replace(stands, step=tokens // 10, tokens=tokens, step_s=1.0)
     choices: list[tuple[int, object]] = [
         (6, ev.Tick()),
         (6, ev.Persisted(record)),

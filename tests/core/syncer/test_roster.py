@@ -9,10 +9,10 @@ from atoll.core.syncer.roster import AWAY, BUSY, LEFT, LIVE, Member, Roster, new
 S = ProtocolSettings(M=2, P=1, H=4, busy_after_steps=3.0, silence_s=10.0, beat_s=2.0)
 
 
-def live(pace_s: float = 1.0) -> tuple[Roster, Member]:
+def live(step_s: float = 1.0) -> tuple[Roster, Member]:
     """A roster with learner "a", live since second 0."""
     member = new_member("a", "p1", 1, num_fragments=1)
-    member.pace_s = pace_s
+    member.step_s = step_s
     roster = Roster({"a": member})
     roster.connect(member, 0.0, S)
     return roster, member
@@ -34,14 +34,14 @@ def test_learner_is_busy_after_three_step_times_without_a_step() -> None:
     assert member.state == BUSY
 
 
-def test_busy_depends_on_the_learners_own_pace() -> None:
-    roster, member = live(pace_s=10.0)
+def test_busy_depends_on_the_learners_own_step_time() -> None:
+    roster, member = live(step_s=10.0)
     assert not roster.idle(member, 29.0, 29.0, S)
     assert roster.idle(member, 31.0, 31.0, S)
 
 
 def test_learner_is_not_busy_before_its_first_step() -> None:
-    roster, member = live(pace_s=0.0)
+    roster, member = live(step_s=0.0)
     assert not roster.idle(member, 9.0, 9.0, S), (
         "the first step may take long, because it is compiled"
     )

@@ -33,8 +33,8 @@ class Loops(Payload):
         return self.batches.get(learner, 100)
 
 
-def started(*paces_s: float, **run: Any) -> tuple[Run, Loops]:
-    found, loops = sail(paces_s, run=run), Loops()
+def started(*step_times_s: float, **run: Any) -> tuple[Run, Loops]:
+    found, loops = sail(step_times_s, run=run), Loops()
     found.world.payload = loops
     return found, loops
 
@@ -48,7 +48,7 @@ def factor(run: Run) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("paces_s", "expected"),
+    ("step_times_s", "expected"),
     [
         ((1,), 1.0),
         ((1, 1), 2.0),
@@ -58,9 +58,9 @@ def factor(run: Run) -> float:
     ],
 )
 def test_factor_follows_the_effective_number_of_sites(
-    paces_s: tuple[float, ...], expected: float
+    step_times_s: tuple[float, ...], expected: float
 ) -> None:
-    run, _ = started(*paces_s)
+    run, _ = started(*step_times_s)
     assert factor(run.go(40)) == pytest.approx(expected, rel=0.1)
 
 
@@ -152,11 +152,11 @@ def test_restarted_syncer_keeps_the_factor(num_sites: int, expected: float) -> N
     assert factor(run.go(20)) == expected
 
 
-@pytest.mark.parametrize(("paces_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])
+@pytest.mark.parametrize(("step_times_s", "expected"), [((1, 1, 1, 1), 2.8), ((1, 6), 1.0)])
 def test_non_iid_data_is_scaled_by_the_weight_of_its_steps(
-    paces_s: tuple[float, ...], expected: float
+    step_times_s: tuple[float, ...], expected: float
 ) -> None:
-    run, _ = started(*paces_s, data="non-iid")
+    run, _ = started(*step_times_s, data="non-iid")
     assert factor(run.go(40)) == expected
 
 

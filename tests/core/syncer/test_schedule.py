@@ -31,7 +31,7 @@ def play(made: Schedule, s: ProtocolSettings, num_steps: int, K: int = 1) -> lis
             made.report(name, step)
         while (index := made.pick(K, [False] * s.P)) is not None:
             calls.append((step, index))
-            made.called(index, s.period_steps(versions[index]))
+            made.called(index, s.interval_steps(versions[index]))
             versions[index] += 1
     return calls
 
@@ -56,7 +56,7 @@ def test_calls_become_rarer_while_h_grows() -> None:
     for index in range(6):
         steps = [step for step, called in calls if called == index]
         gaps = [after - before for before, after in pairwise(steps)]
-        least = [s.period_steps(version) for version in range(len(gaps))]
+        least = [s.interval_steps(version) for version in range(len(gaps))]
         assert least[:4] == [4, 8, 12, 16] and set(least[4:]) == {16}
         assert all(gap >= floor for gap, floor in zip(gaps, least, strict=True))
         assert all(gap <= floor + 6 for gap, floor in zip(gaps, least, strict=True))
@@ -160,8 +160,8 @@ def by_hand(made: Schedule, quorum: int) -> None:
     counted = [track for track in made.tracks.values() if track.counts]
     assert made.num_counted == len(counted)
     assert made.num_apart == len([1 for t in counted if t.step >= t.apart_at])
-    for index in range(len(made.periods)):
+    for index in range(len(made.sync_intervals)):
         due = len([1 for t in counted if t.step >= t.thresholds[index]])
         assert made.num_due[index] == due
-    index = made.pick(quorum, [False] * len(made.periods))
+    index = made.pick(quorum, [False] * len(made.sync_intervals))
     assert index is None or made.num_due[index] >= quorum

@@ -62,8 +62,8 @@ def reading(digest: str, num_rows: int = 0, epochs: float = 0) -> Plan:
     return Plan.of(Job(Data(0, num_rows, num_rows, digest=digest, source=digest), epochs=epochs))
 
 
-def started(*paces_s: float, M: int = 0, **run: Any) -> tuple[Run, Loops]:
-    found, loops = sail(paces_s, run=run, M=M or len(paces_s)), Loops()
+def started(*step_times_s: float, M: int = 0, **run: Any) -> tuple[Run, Loops]:
+    found, loops = sail(step_times_s, run=run, M=M or len(step_times_s)), Loops()
     found.world.payload = loops
     return found, loops
 
@@ -83,11 +83,11 @@ def joins_late(run: Run, name: str, at_s: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("pace_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
-def test_speed_and_batch_size_buy_nothing(pace_s: float, batch: int) -> None:
-    run, loops = started(1, pace_s, **NON_IID)
+@pytest.mark.parametrize(("step_s", "batch"), [(1, 100), (6, 100), (24, 100), (1, 800)])
+def test_speed_and_batch_size_buy_nothing(step_s: float, batch: int) -> None:
+    run, loops = started(1, step_s, **NON_IID)
     loops.batches["b"] = batch
-    run.go(200 * pace_s)
+    run.go(200 * step_s)
     assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
     assert loops.moved["b"] <= run["b"].step, "nobody's work is amplified"
     assert loops.subtracted == {1.0}, "an install subtracts the cut as it was sent"

@@ -65,7 +65,7 @@ def test_grace_is_a_share_of_the_remaining_overlap() -> None:
     assert timed(2, 2, tau=6, gamma=0.5).longest_grace_s == 3.0
 
 
-def test_automatic_tau_covers_all_who_keep_pace_but_is_at_most_half_of_h() -> None:
+def test_automatic_tau_covers_all_who_keep_up_but_is_at_most_half_of_h() -> None:
     assert timed(2, 2, 4).tau == 6
     assert timed(2, 2, 20).tau == 4
     assert timed(2, 11).tau == timed(60).tau == 12

@@ -130,7 +130,7 @@ def main() -> None:
                     print(json.dumps([fragment, held[fragment], digest]), file=out)
             if not is_on:
                 break
-            time.sleep(0.01)  # the pace of a step
+            time.sleep(0.01)  # the step time
     told = {"rank": dist.get_rank(), "steps": steps, "progress": learner.progress}
     told |= {"tokens": learner._processes.tokens, "version": learner.version}
     told |= {"warms_up": warm_up.called, "remainders": sorted(remainders)}

@@ -39,7 +39,7 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
     """A status per second. Every tenth learner is lost once, and comes back as a new life."""
     dice = random.Random(num_islands)
     names = [f"island-{number}" for number in range(num_islands)]
-    paces = {name: dice.choice([0.4, 0.45, 0.5, 0.5, 0.55, 1.2]) for name in names}
+    step_times_s = {name: dice.choice([0.4, 0.45, 0.5, 0.5, 0.55, 1.2]) for name in names}
     lost = {name: dice.uniform(0.2, 0.8) * seconds for name in names[1::10]}
     tokens = dict.fromkeys(names, 0)
     merged = trained = merges = learners_merged = learners_live = 0
@@ -50,7 +50,7 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
             is_away, is_new = 0 <= gone_s < seconds / 20, gone_s >= seconds / 20
             if is_new and gone_s < seconds / 20 + 1:
                 tokens[name] = 0
-            steps = 0 if is_away else round(1 / paces[name])
+            steps = 0 if is_away else round(1 / step_times_s[name])
             tokens[name] += steps * STEP_TOKENS
             trained += steps * STEP_TOKENS
             has_merged = not is_new or gone_s > seconds / 20 + 5
@@ -62,12 +62,12 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
                 "step": tokens[name] // STEP_TOKENS,
                 "tokens": tokens[name],
                 "merged": max(0, tokens[name] - 9 * STEP_TOKENS) if has_merged else 0,
-                "pace_s": paces[name],
+                "step_s": step_times_s[name],
                 "figures": {
                     "loss": 2 + 6 * math.exp(-second / seconds * 5) + dice.gauss(0, 0.08),
                     "eval_loss": 2.2
                     + 6 * math.exp(-(second // 40 * 40) / seconds * 5)
-                    + paces[name],
+                    + step_times_s[name],
                     "grad_norm": 0.8 + dice.expovariate(4),
                     "rewards/accuracies": 0.5 + 0.4 * second / seconds + dice.gauss(0, 0.02),
                 },
@@ -83,7 +83,7 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
         merged = max(merged, round(0.93 * trained) - 9 * STEP_TOKENS)
         merges, learners_live = merges + 2, learners_live + 2 * len(live)
         learners_merged += 2 * len(live) - dice.randrange(3)
-        speed = math.fsum(STEP_TOKENS / each["pace_s"] for each in live)
+        speed = math.fsum(STEP_TOKENS / each["step_s"] for each in live)
         budget = round(num_islands * seconds * 2.6 * STEP_TOKENS)
         yield {
             "run": "reef",

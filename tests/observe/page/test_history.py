@@ -32,7 +32,7 @@ def test_lost_learner_is_away_then_joins_then_is_merged_again(tmp_path: Path) ->
 def test_cost_of_a_loss_is_the_time_without_steps(tmp_path: Path, steps: int, cost: str) -> None:
     """The learner is frozen, or only cut off from the syncer. Both look busy first, then away."""
     *_, last = statuses(1, 60)
-    island = last["learners"]["island-0"] | {"pace_s": 0.5}
+    island = last["learners"]["island-0"] | {"step_s": 0.5}
     back = {key: island[key] + steps * STEP_TOKENS for key in ("tokens", "merged")}
     back["merged"] += 1
     busy, away = island | {"state": "busy"}, island | {"state": "away"}
@@ -53,7 +53,7 @@ def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str)
         for second in range(101):
             learners = {
                 name: each
-                | {"pace_s": 1.0, "step": second, "tokens": second * speeds[name]}
+                | {"step_s": 1.0, "step": second, "tokens": second * speeds[name]}
                 | {"merged": second * speeds[name] if name == merged else 0}
                 for name, each in last["learners"].items()
             }

@@ -80,7 +80,7 @@ def braking_share(brake: Path) -> float:
         return math.inf
 
 
-def pace_steps(module: Any) -> None:
+def needed_steps(module: Any) -> None:
     step, brake = module.Learner.step, Path(os.environ["SCENARIO_HOME"], "brake")
     braked_since_s = math.inf
 
@@ -121,7 +121,7 @@ def record_waits(module: Any) -> None:
 
 
 def watch_steps(module: Any) -> None:
-    pace_steps(module)
+    needed_steps(module)
     if "soft_gpu.installed" in sys.modules:
         record_waits(module)
 

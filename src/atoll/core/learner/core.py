@@ -305,7 +305,7 @@ class LearnerCore:
             heard=state.heard,
             step=state.steps,
             tokens=state.tokens,
-            pace_s=min(state.loop.pace_s, LONGEST_S),
+            step_s=min(state.loop.step_s, LONGEST_S),
             figures=state.loop.figures,
             step_age_s=state.now_s - state.stepped_s if state.steps else 0.0,
             fetch_s=min(state.fetch_s, LONGEST_S),
@@ -447,12 +447,12 @@ class LearnerCore:
     def _boundary(self, event: ev.Boundary) -> None:
         state, before = self.state, self.state.loop
         # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
-        # report with a bad pace. The driver never sends either, but an edited tape might.
-        has_good_pace = math.isfinite(event.pace_s) and event.pace_s >= 0
+        # report with a bad step time. The driver never sends either, but an edited tape might.
+        has_good_time = math.isfinite(event.step_s) and event.step_s >= 0
         goes_backwards = event.step < before.step or event.tokens < before.tokens
-        if goes_backwards or not has_good_pace:
+        if goes_backwards or not has_good_time:
             self._refuse(
-                "malformed", f"the loop's counters or pace are invalid at step {event.step}"
+                "malformed", f"the loop's counters or step time are invalid at step {event.step}"
             )
             return
         stepped = event.step > before.step

@@ -290,7 +290,7 @@ class LearnerFragments:
         cut may well be merged.
         """
         age_steps = self.state.steps - holding.ledger.origin_step
-        if age_steps <= self.settings.age_limit_steps(self.state.run.period):
+        if age_steps <= self.settings.age_limit_steps(self.state.run.sync_interval):
             return False
         was_refused = holding.tried == holding.ledger.origin and not holding.ledger.covered
         return was_refused or holding.fetched - holding.base > self.settings.max_staleness
@@ -356,7 +356,7 @@ class LearnerFragments:
         # The call is repeated after each refusal, so hopeless cuts would fill the uplink.
         base, num_steps = self._base_of_cut(holding), self.state.steps - holding.ledger.origin_step
         is_too_old = self.settings.is_too_old(
-            holding.latest - base, num_steps, self.state.run.period
+            holding.latest - base, num_steps, self.state.run.sync_interval
         )
         return not is_too_old and not self._is_left_behind(holding, base)
 
@@ -386,7 +386,7 @@ class LearnerFragments:
             call=0 if holding.call == LAST_CUT else holding.call,
             step=state.steps,
             trained=state.tokens,
-            period=state.run.period,
+            sync_interval=state.run.sync_interval,
             coding=holding.cut_coding,
         )
         holding.call = 0

@@ -48,13 +48,15 @@ class FragmentLedger:
         call: int,
         step: int,
         trained: int,
-        period: int = 0,
+        sync_interval: int = 0,
         coding: Coding = USUAL,
     ) -> Cut:
         """Put all work since the origin into a cut, at this step and count of trained tokens."""
         assert trained >= self.origin, "a cut cannot end before its work begins"
         num_steps = step - self.origin_step
-        cut = Cut(id, fragment, base, self.origin, trained, num_steps, call, step, period, coding)
+        cut = Cut(
+            id, fragment, base, self.origin, trained, num_steps, call, step, sync_interval, coding
+        )
         self.outstanding.append(cut)
         return cut
 

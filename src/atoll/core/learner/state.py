@@ -45,7 +45,7 @@ NON_FINITE = "non_finite"
 
 LAST_CUT = -1
 """Used in place of a round number for a cut that is taken because the learner is leaving."""
-BEFORE_FIRST_STEP = Boundary(step=0, tokens=0, pace_s=0.0)
+BEFORE_FIRST_STEP = Boundary(step=0, tokens=0, step_s=0.0)
 
 
 @dataclass(slots=True)

@@ -42,8 +42,9 @@ def refusal(
     if staleness > settings.max_staleness:
         text = f"it came too late, after {staleness} more merges of this fragment"
         return Reason("stale", text)
-    # Not the current period: if that grew, we would merge a cut that its learner was told to drop.
-    if settings.is_too_old(staleness, cut.steps, cut.period):
+    # Not the current sync interval: if that grew, we would merge a cut that its learner was told to
+    # drop.
+    if settings.is_too_old(staleness, cut.steps, cut.sync_interval):
         text = (
             f"its {cut.steps} steps came too late, after {staleness} more merges of this fragment"
         )

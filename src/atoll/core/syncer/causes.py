@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from atoll.core.pace import Pace, Speeds
 from atoll.core.reasons import OLD_COPY, Reason
+from atoll.core.sync_interval import Speeds, SyncInterval
 from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.core.syncer.roster import AWAY
 from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Missing, Rival, SyncerState
@@ -73,9 +73,9 @@ def shown_links(speeds: Speeds) -> dict[str, str]:
     }
 
 
-def link_warnings(pace: Pace) -> dict[str, str]:
+def link_warnings(interval: SyncInterval) -> dict[str, str]:
     """What is wrong with each site's link, if anything."""
-    links = shown_links(pace.too_slow)
+    links = shown_links(interval.too_slow)
     return {name: sentence(TOO_SLOW, [link]) for name, link in links.items()}
 
 
@@ -113,7 +113,7 @@ def causes_of(
         for name, absence in gone.items()
         if name not in with_newer_copy
     }
-    too_slow = shown_links(state.pace.too_slow)
+    too_slow = shown_links(state.interval.too_slow)
     unsent = [member.name for member in members if UNSENT in member.said.troubles]
     lossy = [member.name for member in members if LOSSY in member.said.troubles]
     explained = {*too_slow, *unsent, *lossy}

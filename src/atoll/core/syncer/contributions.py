@@ -2,10 +2,10 @@
 
 **Plausible**: `why_implausible` returns the reason for rejecting a cut, if there is one.
 
-**Weight** = tokens * (tokens / steps), for at most a period, as in the paper: how much was trained,
-times the size of a batch, because larger batches are less noisy. An example with H = 24 and 2,000
-tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice as much
-as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
+**Weight** = tokens * (tokens / steps), for at most a sync interval, as in the paper: how much was
+trained, times the size of a batch, because larger batches are less noisy. An example with H = 24
+and 2,000 tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice
+as much as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
 
 **Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
 goes into a later round. If a and b got the full weight now, c's share would be applied twice: once
@@ -72,7 +72,7 @@ def usual_step(live: list[Member]) -> UsualStep:
     merged = [member for member in live if member.step_tokens > 0]
     return UsualStep(
         tokens=median([member.step_tokens for member in merged]),
-        took_s=median([member.pace_s for member in merged]),
+        took_s=median([member.step_s for member in merged]),
     )
 
 
@@ -122,13 +122,13 @@ def capped_sum(count: int, tokens: int) -> int:
 
 
 def contribution_of(
-    cut: Cut, version: int, settings: ProtocolSettings, paced_steps: int = 0
+    cut: Cut, version: int, settings: ProtocolSettings, needed_steps: int = 0
 ) -> Contribution:
     """What a cut contributes to the merge after `version`."""
     assert cut.steps > 0 and cut.tokens > 0
-    period = settings.period_steps(version, paced_steps)
-    weight = weight_of(min(cut.steps, period), cut.tokens / cut.steps)
-    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * period / cut.steps))
+    sync_interval = settings.interval_steps(version, needed_steps)
+    weight = weight_of(min(cut.steps, sync_interval), cut.tokens / cut.steps)
+    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * sync_interval / cut.steps))
     return Contribution(cut, weight, min(share, scale_of(cut, version, settings)))
 
 
@@ -153,4 +153,4 @@ def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:
     """The factor for a cut's work in the merge after `version`."""
     if settings.unmerged == "carry":
         return 1.0
-    return min(1.0, settings.period_steps(version) / cut.steps)
+    return min(1.0, settings.interval_steps(version) / cut.steps)

@@ -22,7 +22,7 @@ this round from a's side.
 
     rounds.py    rounds as above        with schedule.py (what is due), quorum.py (who is awaited),
                                         admission.py (what is merged), contributions.py (its weight)
-    timing.py    how long a round is    with pacing.py and ../pace.py (what the links need)
+    timing.py    how long a round is    with intervals.py (what the links need)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
     shares.py    whose data counts      with iid.py (whether the sites' data is IID)
@@ -58,7 +58,7 @@ from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import loops, pacing, progress, scaling, shares, stalls
+from atoll.core.syncer import intervals, loops, progress, scaling, shares, stalls
 from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD, fields_of
@@ -235,7 +235,7 @@ class SyncerCore:
         if now_s >= state.scaled_s + scaling.EVERY_S:
             loops.update(state, self.settings, self.run, self._out)
             scaling.update(state, self.settings, self.run, self._out)
-        may_be_free = pacing.update(state, self.settings, self.run, self._out)
+        may_be_free = intervals.update(state, self.settings, self.run, self._out)
         if presence_changed:
             self._rounds.close_and_call()
         elif is_due or may_be_free:
@@ -263,12 +263,12 @@ class SyncerCore:
         state, said = self.state, member.said
         state.count_tokens(member, said.tokens, said.step)
         num_steps = said.step - member.step
-        member.step, member.pace_s, member.stepped_s = said.step, said.pace_s, state.now_s
+        member.step, member.step_s, member.stepped_s = said.step, said.step_s, state.now_s
         loops.note_step(member)
         site = state.sites.get(member.name)  # guests have none
-        if site is not None and said.pace_s:
+        if site is not None and said.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
-            site.timed_s += num_steps * said.pace_s
+            site.timed_s += num_steps * said.step_s
         if site is not None and "loss" in said.figures:
             site.losses.add(said.figures["loss"])
             if shares.is_open(state, self.run):
@@ -278,10 +278,10 @@ class SyncerCore:
         """What is wrong with a report, if anything."""
         if not 0 <= said.tokens < BEYOND_COUNT or said.step < 0:
             return f"{said.tokens} tokens in {said.step} steps"
-        if not (0 <= said.pace_s < BEYOND_TIME_S and 0 <= said.fetch_s < BEYOND_TIME_S):
-            return f"{said.pace_s} s for a step, {said.fetch_s} s to fetch a version"
-        if 0 < said.pace_s < MIN_STEP_S:
-            return f"{said.pace_s} s for a step"
+        if not (0 <= said.step_s < BEYOND_TIME_S and 0 <= said.fetch_s < BEYOND_TIME_S):
+            return f"{said.step_s} s for a step, {said.fetch_s} s to fetch a version"
+        if 0 < said.step_s < MIN_STEP_S:
+            return f"{said.step_s} s for a step"
         if not 0 <= said.step_age_s < NEVER or said.ahead < 0:
             return f"a step {said.step_age_s} s ago, {said.ahead} leases ahead"
         if len(said.origins) not in (0, len(self.state.fragments)):

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import pacing, progress
+from atoll.core.syncer import intervals, progress
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.state import Fragment, SyncerState
 
@@ -84,5 +84,5 @@ def _limit_s(
     owed = [other for other in state.fragments if other.in_last_round and _owes(other, member)]
     since_s = max(member.stepped_s, min(other.last_call_s for other in owed))
     turns_s = 2 * AT_ONCE * (member.arrive_s + member.said.fetch_s)  # these include latency
-    bytes_s = min(pacing.all_bytes_s(member, run), run.patience_s + AT_ONCE * run.fragment_s)
+    bytes_s = min(intervals.all_bytes_s(member, run), run.patience_s + AT_ONCE * run.fragment_s)
     return since_s + patience_s + max(turns_s, bytes_s)

@@ -27,8 +27,10 @@ def expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     if not worth or may_grow:  # with the other sites' data
         return UNKNOWN
     steps = round((length.skipped(run) + length.total(run)) / worth / num_sites)
-    paced_steps = 0 if state.pace.is_awaiting else state.pace.steps
-    return _extent(state, num_sites, steps, settings.rounds_within(steps, paced_steps) + LAST_ROUND)
+    needed_steps = 0 if state.interval.is_awaiting else state.interval.steps
+    return _extent(
+        state, num_sites, steps, settings.rounds_within(steps, needed_steps) + LAST_ROUND
+    )
 
 
 def remarks(state: SyncerState, run: RunSettings) -> list[str]:

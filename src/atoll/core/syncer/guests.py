@@ -119,7 +119,7 @@ def contributions(
     """
 
     def made_of(cut: Cut) -> Contribution:
-        return contribution_of(cut, fragment.version, settings, fragment.paced_steps)
+        return contribution_of(cut, fragment.version, settings, fragment.needed_steps)
 
     weights = {}
     for name, cut in counted.items():

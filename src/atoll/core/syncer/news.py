@@ -61,7 +61,7 @@ def news_for(
         for fragment in state.fragments
         if fragment.version >= 0 and (fragment.changed > heard or fragment.number in again)
     ]
-    warning = member.warning or link_warnings(state.pace).get(member.name, "")
+    warning = member.warning or link_warnings(state.interval).get(member.name, "")
     return msg.News(
         epoch=state.epoch,
         number=state.number,
@@ -76,8 +76,8 @@ def news_for(
         fates=fates,
         warning=warning or loops.warning_for(state, member.name),
         initial_digest=state.initial_digest,
-        is_too_slow=member.name in state.pace.too_slow,
-        coding=state.pace.up_coding(member.name),
+        is_too_slow=member.name in state.interval.too_slow,
+        coding=state.interval.up_coding(member.name),
     )
 
 
@@ -108,7 +108,7 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
         merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
-        period=state.paced_steps,
+        sync_interval=state.needed_steps,
         done=progress.share_of(state.progress, state, run),
         done_step=member.step + member.said.steps_ahead if member.step else 0,
         step_share=progress.step_share(state, run, member),

@@ -23,7 +23,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import pacing, shares
+from atoll.core.syncer import intervals, shares
 from atoll.core.syncer.causes import UNSENT
 from atoll.core.syncer.contributions import are_steps_credible, credible_tokens
 from atoll.core.syncer.roster import AWAY, LEFT, Member
@@ -119,13 +119,13 @@ def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> 
     if member.said.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
-    step_s = member.pace_s or member.stepped_s - member.began_s
+    step_s = member.step_s or member.stepped_s - member.began_s
     return run.max_away_s + settings.busy_after_steps * min(step_s, run.max_held_s)
 
 
 def is_getting_through(state: SyncerState, member: Member) -> bool:
     """Whether a learner's link is good enough for its work."""
-    return member.name not in state.pace.too_slow and UNSENT not in member.said.troubles
+    return member.name not in state.interval.too_slow and UNSENT not in member.said.troubles
 
 
 def _is_expected(
@@ -138,7 +138,7 @@ def _is_expected(
         return True  # as far as it has sent it
     if member.state == AWAY or not is_getting_through(state, member):
         return False
-    if not member.step_tokens and pacing.is_being_measured(member, state, settings):
+    if not member.step_tokens and intervals.is_being_measured(member, state, settings):
         return False  # its first upload may take longer than the whole run
     if not are_steps_credible(member.step, state.now_s - member.began_s, state.usual_step.took_s):
         return False

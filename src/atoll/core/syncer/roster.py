@@ -54,7 +54,7 @@ class Member:
     connected: bool = False
     step: int = 0
     tokens: int = 0
-    pace_s: float = 0.0
+    step_s: float = 0.0
     heard_s: float = 0.0
     stepped_s: float = 0.0
     due_s: float = NEVER
@@ -104,7 +104,7 @@ class Member:
     @property
     def tokens_per_s(self) -> float:
         """How fast it trains. Only ask once it has reported a step and its time."""
-        return self.tokens / self.step / self.pace_s
+        return self.tokens / self.step / self.step_s
 
     def heard(self, epoch: int) -> int:
         """The number of the last news the learner got from this syncer. 0 means send everything."""
@@ -234,5 +234,5 @@ class Roster:
 
 
 def _busy_after_s(member: Member, settings: ProtocolSettings) -> float:
-    is_stepping = member.pace_s > 0 and not member.has_stopped
-    return settings.busy_after_steps * member.pace_s if is_stepping else NEVER
+    is_stepping = member.step_s > 0 and not member.has_stopped
+    return settings.busy_after_steps * member.step_s if is_stepping else NEVER

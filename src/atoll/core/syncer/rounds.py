@@ -55,8 +55,10 @@ from atoll.core.syncer.status import awaited
 
 CALLS_REMEMBERED = 8
 """Call times to keep. A cut that is several rounds late still shows how long its learner takes."""
-PACES_REMEMBERED = 3
-"""A fragment's limits use the longest of this many periods, because a cut may be a round late."""
+INTERVALS_REMEMBERED = 3
+"""A fragment's limits use the longest of this many sync intervals, because a cut may be a round
+late.
+"""
 MERGES_REMEMBERED = 3
 RECENT_VERSIONS = 3
 """A learner whose last merge is more than this many versions ago isn't expected to send work."""
@@ -127,13 +129,15 @@ class Rounds:
         state = self.state
         state.usual_step = usual_step(state.trusted_live())
         self._note_call(fragment)
-        fragment.paces = [*fragment.paces, state.pace.steps][-PACES_REMEMBERED:]
+        fragment.needed_intervals = [*fragment.needed_intervals, state.interval.steps][
+            -INTERVALS_REMEMBERED:
+        ]
         fragment.round = round = timing.new_round(state, self.settings, fragment.round_number)
         for member in state.trusted_live():
             self._expect(round, fragment.number, member)
         self._recount(fragment)
-        period = timing.period_steps(self.settings, fragment, round.tau)
-        state.schedule.called(fragment.number, period)
+        sync_interval = timing.interval_steps(self.settings, fragment, round.tau)
+        state.schedule.called(fragment.number, sync_interval)
         self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
 
     def _note_call(self, fragment: Fragment) -> None:
@@ -195,7 +199,7 @@ class Rounds:
             return
 
         def is_waited(member: Member) -> bool:
-            if member.name in state.pace.too_slow:
+            if member.name in state.interval.too_slow:
                 return False
             return member.state == LIVE and _is_waited_for(fragment, member)
 
@@ -339,7 +343,7 @@ class Rounds:
             reason=reason,
             spent=spent,
             leads=leads,
-            coding=self.state.pace.down_coding,
+            coding=self.state.interval.down_coding,
         )
         self.out.add(fragment.merge)
 
@@ -393,14 +397,16 @@ class Rounds:
         """
         if self.settings.unmerged == "drop":
             return 0.0
-        pacing_s, weight = timing.pacing_step_s(self.state, self.settings), 0.0
+        quorum_s, weight = timing.quorum_step_s(self.state, self.settings), 0.0
         trusted = [cut for name, cut in cuts.items() if name not in self.state.guests]
         usual = self.state.usual_step.tokens or median([cut.tokens / cut.steps for cut in trusted])
         for member in self.state.trusted_live():
             if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
-                # While the pacing learner takes 24 steps, one that is half as fast takes 12.
-                speed = pacing_s / max(pacing_s, member.pace_s) if pacing_s > 0 else 1.0
-                steps = speed * self.settings.period_steps(fragment.version, self.state.pace.steps)
+                # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
+                speed = quorum_s / max(quorum_s, member.step_s) if quorum_s > 0 else 1.0
+                steps = speed * self.settings.interval_steps(
+                    fragment.version, self.state.interval.steps
+                )
                 tokens = member.step_tokens or min(member.tokens / member.step, usual)
                 weight += weight_of(steps, tokens)
         return weight
@@ -636,7 +642,7 @@ class Rounds:
         """Nobody is awaited any more. A site that is too slow doesn't get a merge of its own, which
         would only delay the end.
         """
-        is_worth_it = any(name not in self.state.pace.too_slow for name in fragment.fallback)
+        is_worth_it = any(name not in self.state.interval.too_slow for name in fragment.fallback)
         if is_worth_it and self._merge_what_is_here(fragment, ending.LAST_WORK):
             return
         for _, cut in sorted(fragment.fallback.items()):
@@ -675,8 +681,8 @@ class Rounds:
             # The log doesn't say how many learners were live, so count the ones that were merged.
             self.state.tally.learners_live += len(merge.contributions)
             # tau isn't in the log either, so the next call may come a little early (see `_call`).
-            period = self.settings.period_steps(merge.version - 1)
-            self.state.schedule.recovered(merge.fragment, period)
+            sync_interval = self.settings.interval_steps(merge.version - 1)
+            self.state.schedule.recovered(merge.fragment, sync_interval)
         fragment.round_number = max(fragment.round_number, merge.round)
 
     def restarted(self) -> None:

@@ -116,13 +116,13 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
     members = [
         member
         for member in state.trusted()
-        if member.state != AWAY and member.name not in state.pace.too_slow
+        if member.state != AWAY and member.name not in state.interval.too_slow
     ]
     speeds = [
-        member.tokens_per_s for member in members if member.tokens and member.step and member.pace_s
+        member.tokens_per_s for member in members if member.tokens and member.step and member.step_s
     ]
     # A site that is about to take its first steps counts like the average site.
-    starting = [member for member in members if not member.pace_s and not member.said.backlog]
+    starting = [member for member in members if not member.step_s and not member.said.backlog]
     usual = math.fsum(speeds) / len(speeds) if speeds else 1.0
     speeds += [usual] * len(starting)
     whole = math.fsum(speeds)

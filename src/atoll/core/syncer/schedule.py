@@ -14,10 +14,10 @@ look-ahead of 1 (the first calls go out a step early):
 
 Calls stay H / P steps apart, rounded down. Say that nothing could be merged for an hour. Then all
 fragments are due at once. Without that spacing every learner would send its whole model in one
-burst, now and in every later period. Instead the fragment with the oldest call comes first, and the
-others follow one by one.
+burst, now and in every later sync interval. Instead the fragment with the oldest call comes first,
+and the others follow one by one.
 
-`timing.py` sets each period, and may hold back a call that is due. Guests never count.
+`timing.py` sets each sync interval, and may hold back a call that is due. Guests never count.
 
 **Each learner has a `Track`** with the step at which it makes each fragment due. After a call that
 is the learner's current step plus H. Steps of different learners are never compared, so a learner
@@ -64,13 +64,13 @@ class Schedule:
     `num_due` counts the learners for which each fragment is due. `num_apart` counts the learners
     that have reached their `apart_at`, and `num_counted` the live ones. `call_order` is the
     sequence number of each fragment's last call, so the lowest is the most overdue (negative means
-    not called yet). `periods` is each fragment's current H, which grows during a run's first
+    not called yet). `sync_intervals` is each fragment's current H, which grows during a run's first
     rounds.
     """
 
     num_due: list[int]
     call_order: list[int]
-    periods: list[int]
+    sync_intervals: list[int]
     num_apart: int = 0
     num_counted: int = 0
     num_calls: int = 0
@@ -83,19 +83,19 @@ class Schedule:
         order = [
             settings.first_offset_steps(fragment) - 2 * settings.H for fragment in range(settings.P)
         ]
-        return Schedule([0] * settings.P, order, [settings.period_steps(0)] * settings.P)
+        return Schedule([0] * settings.P, order, [settings.interval_steps(0)] * settings.P)
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
         """Add a learner. It counts once it is live."""
         self.remove(name)
         thresholds = []
-        for fragment, period in enumerate(self.periods):
+        for fragment, sync_interval in enumerate(self.sync_intervals):
             if self.call_order[fragment] < 0:  # it hasn't been called yet
                 thresholds.append(
                     step + settings.first_offset_steps(fragment) - settings.look_ahead
                 )
             else:
-                thresholds.append(step + period)
+                thresholds.append(step + sync_interval)
         missed = [0] * len(thresholds)
         self.tracks[name] = Track(
             step, counts=False, thresholds=thresholds, missed=missed, apart_at=step
@@ -153,30 +153,32 @@ class Schedule:
         ]
         return min(due, key=lambda index: self.call_order[index], default=None)
 
-    def called(self, index: int, period: int) -> None:
+    def called(self, index: int, sync_interval: int) -> None:
         """A fragment was called: start counting steps again."""
-        self.recovered(index, period)
-        distance = self._distance(period)
+        self.recovered(index, sync_interval)
+        distance = self._distance(sync_interval)
         self.num_due[index] = 0
         self.num_apart = 0 if distance else self.num_counted
         for track in self.tracks.values():
-            track.thresholds[index] = track.step + period
-            track.missed[index] = 0 if track.counts and not track.returning else period
+            track.thresholds[index] = track.step + sync_interval
+            track.missed[index] = 0 if track.counts and not track.returning else sync_interval
             track.apart_at = track.step + distance
 
-    def _distance(self, period: int) -> int:
-        """Steps until the next call. Sometimes 0 if a period has fewer steps than fragments."""
-        count = len(self.periods)
-        if period >= count:
-            return period // count
-        # Call number n belongs at step n * period / count, rounded down.
-        return (self.num_calls + 1) * period // count - self.num_calls * period // count
+    def _distance(self, sync_interval: int) -> int:
+        """Steps until the next call. Sometimes 0 if the interval has fewer steps than fragments."""
+        count = len(self.sync_intervals)
+        if sync_interval >= count:
+            return sync_interval // count
+        # Call number n belongs at step n * sync interval / count, rounded down.
+        return (
+            self.num_calls + 1
+        ) * sync_interval // count - self.num_calls * sync_interval // count
 
-    def recovered(self, index: int, period: int) -> None:
+    def recovered(self, index: int, sync_interval: int) -> None:
         """A merge was read from the log, so the fragment was called after the snapshot."""
         self.num_calls += 1
         self.call_order[index] = self.num_calls
-        self.periods[index] = period
+        self.sync_intervals[index] = sync_interval
 
     def restarted(self) -> None:
         """The syncer restarted. Only the order of the last calls is known, so spread the next ones
@@ -187,4 +189,4 @@ class Schedule:
         for name, track in self.tracks.items():
             self.set_counts(name, False)
             for rank, index in enumerate(called, start=1):
-                track.missed[index] = math.ceil(self.periods[index] * rank / len(called))
+                track.missed[index] = math.ceil(self.sync_intervals[index] * rank / len(called))

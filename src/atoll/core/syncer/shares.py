@@ -112,7 +112,7 @@ def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
         member.name: state.sites[member.name]
         for member in state.roster.live()
         if member.name in state.sites
-        and member.name not in state.pace.too_slow
+        and member.name not in state.interval.too_slow
         and state.now_s < member.merged_s + run.max_away_s
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
@@ -178,7 +178,7 @@ def counted(
         steps = work.cut.steps * _relative_size(state, work.cut.id.learner)
         offered[source] += steps * work.scale * largest / shares[source]
     last = min(before[source] + offered[source] for source in shares)
-    longest_lead = settings.period_steps(fragment.version, fragment.paced_steps)
+    longest_lead = settings.interval_steps(fragment.version, fragment.needed_steps)
     limit = last + (0 if absent(state, settings, run) else longest_lead)
     gained = {source: min(offered[source], max(0.0, limit - before[source])) for source in shares}
 
@@ -238,9 +238,9 @@ def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
     data = _sharing_data(state, run)
     speeds: dict[str, float] = {}
     for member in state.roster.live():
-        if member.name in data and member.pace_s:
+        if member.name in data and member.step_s:
             source = data[member.name]
-            speed = _relative_size(state, member.name) / member.pace_s
+            speed = _relative_size(state, member.name) / member.step_s
             speeds[source] = speeds.get(source, 0.0) + speed
     return speeds
 

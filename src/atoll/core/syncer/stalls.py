@@ -22,11 +22,11 @@ from __future__ import annotations
 from atoll.core.events import NEVER
 from atoll.core.reasons import HUNG, STALLED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import pacing
+from atoll.core.syncer import intervals
 from atoll.core.syncer.progress import MISSED_CALLS
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, SyncerState
-from atoll.core.syncer.timing import pacing_step_s
+from atoll.core.syncer.timing import quorum_step_s
 
 MOST_SKIPPED = 30
 """A scaler halves its scale whenever it skips a step. After so many, no scale is left to try."""
@@ -58,7 +58,7 @@ def note_report(
 
 def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether merges wait for something that has a deadline of its own."""
-    if pacing.is_paused(state) or state.held_since_s != NEVER:
+    if intervals.is_paused(state) or state.held_since_s != NEVER:
         return True
     pausing = (site.said.busy or not site.step or site.state == AWAY for site in state.trusted())
     return settings.quorum > 1 and any(pausing)
@@ -83,16 +83,16 @@ def why_stalled(
     if skipped >= MOST_SKIPPED and clocks.idle_s > share * run.patience_s:
         text = f"{name} has skipped its last {skipped:,} steps, as after an overflow in fp16"
         return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
-    steps_s = settings.busy_after_steps * member.pace_s
+    steps_s = settings.busy_after_steps * member.step_s
     if clocks.idle_s > share * (run.patience_s + steps_s if steps_s else held_s):
         text = f"{name} has taken no step for {_minutes(clocks.idle_s)}"
         return Reason(
             code, f"{text}. {IF_NORMAL.format('patience_s' if steps_s else 'max_held_s')}"
         )
-    missed_s = MISSED_CALLS * max(member.pace_s, pacing_step_s(state, settings))
+    missed_s = MISSED_CALLS * max(member.step_s, quorum_step_s(state, settings))
     limit_s = run.patience_s + settings.H * missed_s + run.fragment_s
     if _is_merging(state, limit_s):  # so the rounds that the links need are of use
-        limit_s += state.paced_steps * missed_s
+        limit_s += state.needed_steps * missed_s
     elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run):
         return None  # no single site is to blame
     if steps_s and clocks.unmerged_s > share * limit_s:

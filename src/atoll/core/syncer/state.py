@@ -35,12 +35,12 @@ from typing import TypeVar
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
-from atoll.core.pace import Pace
 from atoll.core.plans import Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM, outer_momentum
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
+from atoll.core.sync_interval import SyncInterval
 from atoll.core.syncer.contributions import (
     UsualStep,
     are_steps_credible,
@@ -95,8 +95,8 @@ class Fragment:
     round_number: int = 0
     """The number of the last round. `calls` holds the times of the last few."""
     calls: list[tuple[int, float]] = field(default_factory=list)
-    paces: list[int] = field(default_factory=lambda: [0])
-    """For each recent call, the longest period in steps that the links needed until the next
+    needed_intervals: list[int] = field(default_factory=lambda: [0])
+    """For each recent call, the longest sync interval in steps that the links needed until the next
     call. The last entry may still grow."""
     skipped_rounds: float = 0.0
     """Only Atoll 0.4 counted these (`syncer/recovery.py`)."""
@@ -129,9 +129,9 @@ class Fragment:
         return self.calls[-1][1]
 
     @property
-    def paced_steps(self) -> int:
+    def needed_steps(self) -> int:
         """The most steps that the links have needed for one of its recent rounds."""
-        return max(self.paces)
+        return max(self.needed_intervals)
 
     @property
     def at_rest(self) -> bool:
@@ -335,10 +335,12 @@ class SyncerState:
     merge_s: float = 0.0
     merges_s: list[float] = field(default_factory=list)
     """How long the mergers were busy with each of the last few merges."""
-    pace: Pace = field(default_factory=Pace)
-    """See `pacing.py`. `paced_s` is when it was worked out, `told_period` the last one logged."""
-    paced_s: float = 0.0
-    told_period: int = 0
+    interval: SyncInterval = field(default_factory=SyncInterval)
+    """See `intervals.py`. `fitted_s` is when it was worked out, `told_interval` the last one
+    logged.
+    """
+    fitted_s: float = 0.0
+    told_interval: int = 0
     serving_s: float = 0.0
     """The time that sites need between two calls, whatever their links."""
     is_new_model: bool = False
@@ -385,9 +387,9 @@ class SyncerState:
         return self.length.worth_of(member.name, member.plan, run)
 
     @property
-    def paced_steps(self) -> int:
+    def needed_steps(self) -> int:
         """The most steps that the links have needed for a recent round of any fragment."""
-        return max(fragment.paced_steps for fragment in self.fragments)
+        return max(fragment.needed_steps for fragment in self.fragments)
 
     def is_deserted(self, patience_s: float = NEVER) -> bool:
         """Whether no trusted site is training, or may come back to train. One that has been missing

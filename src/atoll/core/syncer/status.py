@@ -10,7 +10,7 @@ from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import check, ending, extent, loops, pacing, progress, shares, stalls
+from atoll.core.syncer import check, ending, extent, intervals, loops, progress, shares, stalls
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.news import progress_for
@@ -53,9 +53,9 @@ class CoreStatus(TypedDict, total=False):
     """From 0 to 1, with work that isn't merged yet."""
     share_done: float
     """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
-    period: int
+    sync_interval: int
     """The most steps that a recent round has had; at least H."""
-    pace: str
+    sync_interval_why: str
     """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
     counting: str
     """Whether work counts by tokens or by shares, and why."""
@@ -83,7 +83,10 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book, trained = state.roster, state.leases, check.trained_tokens(state)
-    pace, bad_fit = pacing.explained(state.pace, settings.H), shares.bad_fit(state, run)
+    interval_why, bad_fit = (
+        intervals.explained(state.interval, settings.H),
+        shares.bad_fit(state, run),
+    )
     pause, waiting = _pause_or_wait(state, settings, run)
     remark = (  # the most important one
         pause
@@ -93,7 +96,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or _downloading(state)
         or bad_fit
         or shares.slowed_by(state, settings, run)
-        or pace
+        or interval_why
     )
     skipped = state.length.skipped(run)
     spent, length = skipped + state.spent, skipped + state.length.total(run)
@@ -114,8 +117,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "has_whole_loops": state.length.kind(run) is state.length.loops,
         "is_deserted": bool(state.processes) and state.is_deserted(),
         "is_abandoned": state.is_abandoned(settings.M),
-        "period": max(settings.H, state.paced_steps),
-        "pace": pace,
+        "sync_interval": max(settings.H, state.needed_steps),
+        "sync_interval_why": interval_why,
         "registered": len(roster.everybody()),
         "live": len(roster.names(LIVE)),
         "busy": len(roster.names(BUSY)),
@@ -166,7 +169,7 @@ def _pause_or_wait(
     if pause:
         return pause, ""
     waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
-    if not waiting and pacing.is_paused(state):
+    if not waiting and intervals.is_paused(state):
         who = enumerated(state.measuring)
         return f"merging pauses until the link of {who} has been measured", ""
     return "", waiting

@@ -378,7 +378,7 @@ def lost_of(learner: LearnerStatus, at: float, is_told: bool) -> Lost:
 
 def token_s_of(learner: LearnerStatus) -> float:
     """A learner's time per token, in seconds."""
-    return float(learner["pace_s"] * learner["step"] / max(1, learner["tokens"]))
+    return float(learner["step_s"] * learner["step"] / max(1, learner["tokens"]))
 
 
 def merged_token_s(before: Status, now: Status) -> float:

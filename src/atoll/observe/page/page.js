@@ -210,16 +210,16 @@ function states(at) {
 function drawTables() {
   const { status } = past;
   const learners = status.learners || {};
-  const paces = Object.values(learners)
-    .map((each) => each.pace_s)
+  const stepTimes = Object.values(learners)
+    .map((each) => each.step_s)
     .filter(Boolean)
     .sort((a, b) => a - b);
-  const usual_s = paces[(paces.length - 1) >> 1];
+  const usual_s = stepTimes[(stepTimes.length - 1) >> 1];
   const rows = [...states(past.at)]
     .filter(([name]) => name in learners)
     .map(([name, { doing, since }]) => {
       const each = learners[name];
-      const slower = each.pace_s / usual_s;
+      const slower = each.step_s / usual_s;
       const isSlow = doing === "training" && slower > 2;
       const merged = past.contributed[name];
       const { loss, ...shown } = each.figures;
@@ -230,7 +230,7 @@ function drawTables() {
         isSlow
           ? ["slow", `${slower.toFixed(1)} times slower than the median`, "slow"]
           : [doing, isCalm(doing) ? "" : `since ${clock(since)}`, doing, each.trouble],
-        each.pace_s ? `${each.pace_s.toPrecision(2)} s` : "–",
+        each.step_s ? `${each.step_s.toPrecision(2)} s` : "–",
         [
           each.arrive_s ? `${digits(each.arrive_s, 2)} / ${digits(each.fetch_s, 2)} s` : "–",
           (past.carried[name] || []).map(bytes).join(" / "),

@@ -282,7 +282,7 @@ def _is_stuck(world: World, merged_s: float) -> bool:
     if idle_s < STUCK_S:  # this is asked after every event
         return False
     step_s = max(node.island.step_s for node in world.learners.values())
-    round_steps = max(world.settings.H, world.syncer.core.state.paced_steps)
+    round_steps = max(world.settings.H, world.syncer.core.state.needed_steps)
     return idle_s > STUCK_S + 2 * step_s * round_steps
 
 

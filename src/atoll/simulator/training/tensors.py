@@ -219,7 +219,7 @@ class RunTensors(Payload):
         return super().initial(learner, fragment)
 
     def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-        period = self._run.protocol.period_steps(order.version - 1)
+        sync_interval = self._run.protocol.interval_steps(order.version - 1)
         state = self.states[order.fragment]
         parts = [
             Displacement(
@@ -228,7 +228,7 @@ class RunTensors(Payload):
                 encode("fp32", self._sent.pop(str(part.cut.id))),
                 part.weight,
                 part.scale,
-                part.cut.steps / period,
+                part.cut.steps / sync_interval,
                 is_guest=part.is_guest,
                 has_share=bool(order.leads),
             )

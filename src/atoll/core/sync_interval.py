@@ -5,30 +5,31 @@ Losing all of a site's work costs far more. So rounds grow until the links keep 
 
 **An example.** A model has 8 billion parameters, so a round is 4.25 GB each way. A step takes 2 s,
 and H = 24. Site a is beside the syncer, and b has 100 Mbit/s. Both directions work at the same
-time, so b needs 340 s for a round. With `HEADROOM` that is 204 steps, and that is the *period*.
-The downlink counts like the uplink: a site has to fetch every version, even if it sent nothing.
+time, so b needs 340 s for a round. With `HEADROOM` that is 204 steps, and that is the *sync
+interval*. The downlink counts like the uplink: a site has to fetch every version, even if it sent
+nothing.
 
-**Not every link is worth waiting for.** A period is worth the share of the training that fits into
-it, less 5% for each doubling beyond H, and less the time that its last round adds to the run. In a
-run of 2,000 steps:
+**Not every link is worth waiting for.** A sync interval is worth the share of the training that
+fits into it, less 5% for each doubling beyond H, and less the time that its last round adds to the
+run. In a run of 2,000 steps:
 
-    period   who keeps up        worth, if b is one of two sites   if b is one of eight
-    24       all but b           0.50                              0.86
-    204      everybody           0.77                              0.77
+    interval  who keeps up        worth, if b is one of two sites   if b is one of eight
+    24        all but b           0.50                              0.86
+    204       everybody           0.77                              0.77
 
 So two sites wait for b, and eight don't. Then b is `too_slow`, and is told which speed it would
 need. If each site has data that the others lack, the run waits for every one of them.
 
 **A site that is behind** has to download the versions that it missed, on top of the new ones. With
 `HEADROOM` alone, that would take five rounds for each missed one. So its backlog lengthens the
-period until it has caught up. The same goes for uploads that have piled up.
+sync interval until it has caught up. The same goes for uploads that have piled up.
 
 **Fewer bits** make rounds shorter: 102 steps in int2. A new model gains from that, so it gets int2
 once its rounds would be longer than `LONGEST_STEPS`. A fine-tune doesn't, so it gets int2 only if
 that makes another site worth waiting for. Either way, each uplink and the common downlink keep int4
 if that fits into the round, as site a's uplink does.
 
-This is a pure function of what was measured. `syncer/pacing.py` applies it to a run.
+This is a pure function of what was measured. `syncer/intervals.py` applies it to a run.
 """
 
 from __future__ import annotations
@@ -45,15 +46,15 @@ WORTH_PER_DOUBLING = 0.95
 """What is left of training's worth when rounds become twice as long. This is a judgement: a
 fine-tune loses less, and a new model in a short run loses more (docs/decisions/links.md)."""
 STICKINESS = 1.05
-"""The period that a run already has counts this much more, or a close case would flap."""
+"""The sync interval that a run already has counts this much more, or a close case would flap."""
 MAX_BACKLOG_ROUNDS = 2.0
 """A backlog makes a round at most three times as long."""
-LONGEST_PERIOD = 10**9
-"""Even with absurd measurements, the period has to fit into a message."""
+LONGEST_INTERVAL = 10**9
+"""Even with absurd measurements, the sync interval has to fit into a message."""
 LONGEST_STEPS = 24
-"""Beyond this period, a new model is better off with int2 (docs/decisions/links.md)."""
+"""Beyond this sync interval, a new model is better off with int2 (docs/decisions/links.md)."""
 RETURN_SHARE = 0.8
-"""A run only returns to more bits below this share of that period, or it would flap."""
+"""A run only returns to more bits below this share of that sync interval, or it would flap."""
 LEAST_TRANSFER_S = 0.25
 """A fragment's transfer that is shorter than this is mostly latency, which fewer bits don't cut."""
 ALIKE_SPEED = 1.5
@@ -102,12 +103,12 @@ class SiteLink:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class SyncInterval:
     """How many steps a round needs, and why."""
 
     steps: int = 0
-    """May be below H, which is then the period. 0 if nothing has been measured."""
-    period_s: float = 0.0
+    """May be below H, which is then the sync interval. 0 if nothing has been measured."""
+    duration_s: float = 0.0
     """The same in seconds. It includes the headroom, unlike a link's `round_s`."""
     link: SiteLink | None = None
     """The link that needs these steps. None if it is the syncer's merging, or `is_awaiting`."""
@@ -129,7 +130,7 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """What the pace depends on, apart from the links."""
+    """What the sync interval depends on, apart from the links."""
 
     step_s: float
     shortest_steps: int
@@ -162,8 +163,8 @@ class Timing:
         return max(self.merging_s, self.awaited_s)
 
 
-def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
-    """The pace for these sites. `before` is the run's pace so far."""
+def interval_for(sites: Sequence[SiteLink], timing: Timing, before: SyncInterval) -> SyncInterval:
+    """The sync interval for these sites. `before` is the run's sync interval so far."""
     coding, round_s = _coding_and_round_s(sites, timing, before)
     down, up = _codings(sites, coding, round_s, timing)
     sites = [
@@ -180,15 +181,15 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
         slowest, needed_s = None, timing.least_s
     else:
         needed_s = _needed_s(slowest)
-    steps = math.ceil(min(LONGEST_PERIOD, HEADROOM * needed_s / timing.step_s))
+    steps = math.ceil(min(LONGEST_INTERVAL, HEADROOM * needed_s / timing.step_s))
     # A link that fits only without the headroom isn't waited for, but most of its work gets in.
     # That ends once it falls behind: it has no time to spare for catching up.
     behind = [
         site for site in sites if site.round_s > round_s and site.backlog_s > HEADROOM * round_s
     ]
-    return Pace(
+    return SyncInterval(
         steps,
-        period_s=HEADROOM * needed_s,
+        duration_s=HEADROOM * needed_s,
         link=slowest,
         too_slow=_speeds(behind, round_s, before.too_slow),
         is_awaiting=slowest is None and timing.awaited_s > timing.merging_s,
@@ -200,7 +201,9 @@ def pace_of(sites: Sequence[SiteLink], timing: Timing, before: Pace) -> Pace:
 
 
 def _alike_speeds(slowest: SiteLink, sites: Sequence[SiteLink]) -> tuple[float, ...]:
-    """See `Pace.alike_mbit_s`. A site only sees how fast its bytes move, and not what limits it."""
+    """See `SyncInterval.alike_mbit_s`. A site only sees how fast its bytes move, and not what
+    limits it.
+    """
     is_up = slowest.up_s >= slowest.down_s
     speeds = [site.up_mbit_s if is_up else site.down_mbit_s for site in sites]
     alike = [mbit_s for mbit_s in speeds if 0 < mbit_s <= ALIKE_SPEED * slowest.mbit_s]
@@ -223,7 +226,7 @@ def _waited_for(sites: Sequence[SiteLink], round_s: float, size: float = 1.0) ->
 
 
 def _coding_and_round_s(
-    sites: Sequence[SiteLink], timing: Timing, before: Pace
+    sites: Sequence[SiteLink], timing: Timing, before: SyncInterval
 ) -> tuple[Coding, float]:
     """The most bits that lose no site and keep rounds short enough, and the time for a round."""
     usual_s = _best_round_s(sites, 1.0, timing, before)
@@ -264,7 +267,9 @@ def _needed_s(site: SiteLink) -> float:
     return min(site.backlog_s, (1 + MAX_BACKLOG_ROUNDS) * site.round_s)
 
 
-def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before: Pace) -> float:
+def _best_round_s(
+    sites: Sequence[SiteLink], size: float, timing: Timing, before: SyncInterval
+) -> float:
     """The time for this share of a round's bytes that is worth the most: see the table on top."""
     shortest_s = timing.shortest_steps * timing.step_s / HEADROOM
     by_speed = sorted(sites, key=lambda site: site.round_s)
@@ -273,7 +278,7 @@ def _best_round_s(sites: Sequence[SiteLink], size: float, timing: Timing, before
     current_s = max(
         (site.round_s for site in sites if site.name not in before.too_slow), default=0.0
     )
-    has_more_bits = size > timing.size_of(before.coding)  # then it isn't the current period
+    has_more_bits = size > timing.size_of(before.coding)  # then it isn't the current sync interval
     best_s, best_worth, tokens_per_s = least_s, 0.0, 0.0
     for site in by_speed:
         tokens_per_s += site.tokens_per_s  # of this site and all with a faster link

@@ -1,10 +1,12 @@
-"""Fits a run to its links: collects what was measured, and applies the pace (`core/pace.py`).
+"""Fits a run to its links: collects what was measured, and applies the sync interval
+(`core/sync_interval.py`).
 
 Each learner reports the speed of its link, measured while bytes move (`core/meter.py`). So slow
 steps, an evaluation or a crash don't look like a slow link. A site whose transfers are stuck
 doesn't count, and neither does one that has been away for a whole round.
 
-The pace only widens the gap between two calls (`timing.py`), so a change takes effect at once.
+The sync interval only widens the gap between two calls (`timing.py`), so a change takes effect at
+once.
 
 **A site with several processes** holds a buffer for two steps with each cut and each install. Its
 four buffers are then just enough for one fragment per step, so calls are a bit further apart.
@@ -17,9 +19,10 @@ download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can st
 that time a site beside the syncer would make several versions, and the thin link would need minutes
 to download each of them.
 
-**Limits follow the period**: how old a cut may be, how much it weighs, and how long a round may
-take. If a link recovers and the period falls from 204 to 24, cuts of 204 steps are still on their
-way. So limits use the longest period of a fragment's last few rounds (`Fragment.paced_steps`).
+**Limits follow the sync interval**: how old a cut may be, how much it weighs, and how long a round
+may take. If a link recovers and the sync interval falls from 204 to 24, cuts of 204 steps are still
+on their way. So limits use the longest sync interval of a fragment's last few rounds
+(`Fragment.needed_steps`).
 """
 
 from __future__ import annotations
@@ -29,37 +32,39 @@ import math
 from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
 from atoll.core.ids import USUAL
-from atoll.core.pace import HEADROOM, Pace, SiteLink, Timing, pace_of
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.sync_interval import HEADROOM, SiteLink, SyncInterval, Timing, interval_for
 from atoll.core.syncer import shares
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import TOO_SLOW, UNSENT, link_warnings, shown_speed
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
-from atoll.core.syncer.timing import AWAITED_S, pacing_step_s
+from atoll.core.syncer.timing import AWAITED_S, quorum_step_s
 
 EVERY_S = 0.25
-"""How often to work out the pace. With hundreds of learners, every report would be too often."""
+"""How often to work out the sync interval. With hundreds of learners, every report would be too
+often.
+"""
 AWAITED_BYTES_S = 100e6 / 8
 """The speed that is assumed for a site that is yet to come."""
 WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
 WORTH_TELLING = 1.5
-"""The log mentions the period again when it has changed by this factor."""
+"""The log mentions the sync interval again when it has changed by this factor."""
 
 
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> bool:
-    """Work out the pace again if it is time. Returns whether a waiting call may be due."""
+    """Work out the sync interval again if it is time. Returns whether a waiting call may be due."""
     if not settings.follows_links or not run.up_bytes:
         return False
-    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.paced_s + EVERY_S:
+    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.fitted_s + EVERY_S:
         return False
-    step_s = pacing_step_s(state, settings)
+    step_s = quorum_step_s(state, settings)
     if not step_s:
         return False
-    state.paced_s = state.now_s
+    state.fitted_s = state.now_s
     state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
-    before = state.pace
+    before = state.interval
     members = [member for member in state.roster.everybody() if _has_a_link(member, state)]
     timing = Timing(
         step_s=step_s,
@@ -72,10 +77,10 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         num_fragments=settings.P,
         is_new_model=state.is_new_model,
     )
-    state.pace = pace_of(_links_of(members, state, settings, run), timing, before)
+    state.interval = interval_for(_links_of(members, state, settings, run), timing, before)
     _tell(state, settings, before, out)
     for fragment in state.fragments:
-        fragment.paces[-1] = max(fragment.paces[-1], state.pace.steps)
+        fragment.needed_intervals[-1] = max(fragment.needed_intervals[-1], state.interval.steps)
     # A link whose first tiles take longer than the whole run isn't worth a pause.
     may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
     state.measuring = []
@@ -127,7 +132,7 @@ def _has_a_link(member: Member, state: SyncerState) -> bool:
     """Whether the learner's link counts. If rounds were short during every brief outage, the site
     would come back to more versions than its link can catch up with.
     """
-    is_gone = member.state == AWAY and state.now_s >= member.since_s + state.pace.period_s
+    is_gone = member.state == AWAY and state.now_s >= member.since_s + state.interval.duration_s
     return member.name not in state.guests and not is_gone and UNSENT not in member.said.troubles
 
 
@@ -154,14 +159,14 @@ def _links_of(
     members: list[Member], state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> list[SiteLink]:
     rates = {
-        member.name: member.tokens_per_s for member in members if member.step and member.pace_s
+        member.name: member.tokens_per_s for member in members if member.step and member.step_s
     }
     # A site that is still downloading the model is assumed to train like the others.
     usual_rate = median(list(rates.values()))
     links = []
     for member in members:
         up_s, down_s = _upload_s(member, run), _download_s(member, run)
-        size = run.coding_sizes.get(state.pace.up_coding(member.name), 1.0)
+        size = run.coding_sizes.get(state.interval.up_coding(member.name), 1.0)
         link = SiteLink(
             member.name,
             up_s,
@@ -182,7 +187,7 @@ def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
     Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
     """
     calls_s = [state.fragments[cut.fragment].called_s(cut.call) for cut in member.said.sending]
-    steps_s = (2 * member.said.steps_ahead - 1) * member.pace_s  # until it has cut
+    steps_s = (2 * member.said.steps_ahead - 1) * member.step_s  # until it has cut
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
 
 
@@ -191,52 +196,62 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
 
     Those that pause or are briefly away count too, or each pause could change who is waited for.
     """
-    training = [member for member in members if member.step and member.pace_s]
+    training = [member for member in members if member.step and member.step_s]
     if run.unit == "steps":
-        per_s = math.fsum(state.worth_of(member, run) / member.pace_s for member in training)
+        per_s = math.fsum(state.worth_of(member, run) / member.step_s for member in training)
     else:
         per_s = math.fsum(member.tokens_per_s for member in training)
     length = state.length.total(run)
     return max(1.0, length / per_s / step_s) if per_s and length else math.inf
 
 
-def _tell(state: SyncerState, settings: ProtocolSettings, before: Pace, out: Journal) -> None:
-    """Log a period that has changed much, other bits, and new warnings about links."""
-    period, told = max(settings.H, state.pace.steps), max(settings.H, state.told_period)
-    link = state.pace.link
-    is_passing = state.pace.is_awaiting or (link is not None and link.is_catching_up)
-    has_changed = max(period, told) >= WORTH_TELLING * min(period, told) and not is_passing
-    if has_changed or state.pace.coding != before.coding:
-        state.told_period = period
-        out.note("pace", explained(state.pace, settings.H) or f"a round takes {period} steps again")
-    for name, warning in link_warnings(state.pace).items():
+def _tell(
+    state: SyncerState, settings: ProtocolSettings, before: SyncInterval, out: Journal
+) -> None:
+    """Log a sync interval that has changed much, other bits, and new warnings about links."""
+    sync_interval, told = (
+        max(settings.H, state.interval.steps),
+        max(settings.H, state.told_interval),
+    )
+    link = state.interval.link
+    is_passing = state.interval.is_awaiting or (link is not None and link.is_catching_up)
+    has_changed = (
+        max(sync_interval, told) >= WORTH_TELLING * min(sync_interval, told) and not is_passing
+    )
+    if has_changed or state.interval.coding != before.coding:
+        state.told_interval = sync_interval
+        out.note(
+            "sync_interval",
+            explained(state.interval, settings.H) or f"a round takes {sync_interval} steps again",
+        )
+    for name, warning in link_warnings(state.interval).items():
         if name not in before.too_slow:
             out.note(TOO_SLOW, warning)
             out.notify([name])
 
 
-def explained(pace: Pace, H: int) -> str:
+def explained(interval: SyncInterval, H: int) -> str:
     """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
-    if pace.steps <= H and pace.coding == USUAL:
+    if interval.steps <= H and interval.coding == USUAL:
         return ""
-    steps = max(H, pace.steps)
-    text = f"a round takes {steps:,} steps{WITH_BITS[pace.coding]}, because {reason(pace)}"
-    if pace.link is None and not pace.is_awaiting and steps > H:
+    steps = max(H, interval.steps)
+    text = f"a round takes {steps:,} steps{WITH_BITS[interval.coding]}, because {reason(interval)}"
+    if interval.link is None and not interval.is_awaiting and steps > H:
         text += f". For the usual {H}, its cores and disk must be {steps / H:.2g} times as fast"
     return text
 
 
-def reason(pace: Pace) -> str:
-    """What sets the pace, in the words that follow "because"."""
-    if pace.is_awaiting:
+def reason(interval: SyncInterval) -> str:
+    """What sets the sync interval, in the words that follow "because"."""
+    if interval.is_awaiting:
         return "a site is yet to join, or to measure its link"
-    if pace.link is None:
+    if interval.link is None:
         return "the syncer can't merge faster"
-    for_now = ", until it has caught up" if pace.link.is_catching_up else ""
-    if pace.alike_mbit_s and not for_now:
-        whole, num_sites = math.fsum(pace.alike_mbit_s), len(pace.alike_mbit_s)
+    for_now = ", until it has caught up" if interval.link.is_catching_up else ""
+    if interval.alike_mbit_s and not for_now:
+        whole, num_sites = math.fsum(interval.alike_mbit_s), len(interval.alike_mbit_s)
         return (
             f"of the syncer's link ({shown_speed(whole)} for {num_sites} sites), unless each of "
             f"theirs has only {shown_speed(whole / num_sites)}"
         )
-    return f"of {pace.link.name}'s link ({shown_speed(pace.link.mbit_s)}){for_now}"
+    return f"of {interval.link.name}'s link ({shown_speed(interval.link.mbit_s)}){for_now}"

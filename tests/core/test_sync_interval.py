@@ -1,4 +1,4 @@
-"""The pace that follows from measurements, and the measurements themselves."""
+"""The sync interval that follows from measurements, and the measurements themselves."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ from hypothesis import strategies as st
 
 from atoll.core.ids import USUAL
 from atoll.core.meter import Meter
-from atoll.core.pace import HEADROOM, LONGEST_PERIOD, Pace, SiteLink, Timing, pace_of
+from atoll.core.sync_interval import (
+    HEADROOM,
+    LONGEST_INTERVAL,
+    SiteLink,
+    SyncInterval,
+    Timing,
+    interval_for,
+)
 
 TIMING = Timing(step_s=2.0, shortest_steps=24, run_steps=2000)
 
@@ -41,52 +48,65 @@ def site(name: str, round_s: float, missed_rounds: float = 0.0) -> SiteLink:
 def test_each_direction_has_the_most_bits_that_pay(
     timing: Timing, up_s: float, down_s: float, steps: int, up: str, down: str
 ) -> None:
-    pace = pace_of([site("a", 0), replace(site("b", up_s), down_s=down_s)], timing, Pace())
-    assert (pace.steps, pace.up_codings, pace.down_coding) == (steps, {"a": USUAL, "b": up}, down)
+    interval = interval_for(
+        [site("a", 0), replace(site("b", up_s), down_s=down_s)], timing, SyncInterval()
+    )
+    assert (interval.steps, interval.up_codings, interval.down_coding) == (
+        steps,
+        {"a": USUAL, "b": up},
+        down,
+    )
 
 
 def test_fine_tune_does_not_flap_between_bits_when_a_site_is_barely_worth_int4() -> None:
-    def after(round_s: float, before: Pace) -> Pace:
-        return pace_of([site("a", 0), site("b", round_s)], replace(TUNING, run_steps=300), before)
+    def after(round_s: float, before: SyncInterval) -> SyncInterval:
+        return interval_for(
+            [site("a", 0), site("b", round_s)], replace(TUNING, run_steps=300), before
+        )
 
-    first_s = next(secs for secs in range(100, 1000) if after(secs, Pace()).coding == "int2")
-    with_int2 = after(first_s, Pace())
+    first_s = next(
+        secs for secs in range(100, 1000) if after(secs, SyncInterval()).coding == "int2"
+    )
+    with_int2 = after(first_s, SyncInterval())
     assert after(0.95 * first_s, with_int2).coding == "int2"
     assert after(0.5 * first_s, with_int2).coding == USUAL
 
 
 def test_short_run_does_not_go_back_for_a_site_that_it_has_left_far_behind() -> None:
-    dropped, short = Pace(too_slow={"b": (100.0, 200.0)}), replace(TIMING, run_steps=400)
+    dropped, short = SyncInterval(too_slow={"b": (100.0, 200.0)}), replace(TIMING, run_steps=400)
     far_behind = [site("a", 0), site("b", 200, missed_rounds=10)]
-    assert pace_of(far_behind, short, dropped).too_slow
-    assert not pace_of(far_behind, short, Pace()).too_slow
-    assert not pace_of(far_behind, TIMING, dropped).too_slow, "a long run does"
-    assert not pace_of([site("a", 0), site("b", 200)], short, dropped).too_slow
+    assert interval_for(far_behind, short, dropped).too_slow
+    assert not interval_for(far_behind, short, SyncInterval()).too_slow
+    assert not interval_for(far_behind, TIMING, dropped).too_slow, "a long run does"
+    assert not interval_for([site("a", 0), site("b", 200)], short, dropped).too_slow
 
 
 def test_bits_do_not_flap_near_a_limit() -> None:
-    pace, found = Pace(), []
+    interval, found = SyncInterval(), []
     for round_s in (39, 41, 39, 35, 30, 39):
-        pace = pace_of([site("a", round_s)], NEW, pace)
-        found.append(pace.coding)
+        interval = interval_for([site("a", round_s)], NEW, interval)
+        found.append(interval.coding)
     assert found == [USUAL, "int2", "int2", "int2", USUAL, USUAL]
 
 
 def test_close_case_stays_as_it_is() -> None:
     """Between these links, waiting for b is worth about as much as going on without it."""
-    waiting, not_waiting = Pace(), Pace(too_slow={"b": (100.0, 200.0)})
+    waiting, not_waiting = SyncInterval(), SyncInterval(too_slow={"b": (100.0, 200.0)})
     close = [
         round_s
         for round_s in range(1000, 3000, 50)
-        if not pace_of([site("a", 0), site("b", round_s)], TIMING, waiting).too_slow
-        and pace_of([site("a", 0), site("b", round_s)], TIMING, not_waiting).too_slow
+        if not interval_for([site("a", 0), site("b", round_s)], TIMING, waiting).too_slow
+        and interval_for([site("a", 0), site("b", round_s)], TIMING, not_waiting).too_slow
     ]
     assert close and close[-1] > 1.1 * close[0]
 
 
 @pytest.mark.parametrize(("missed", "steps"), [(0.0, 60), (0.5, 90), (10**6, 180)])
 def test_backlog_lengthens_rounds_up_to_a_limit(missed: float, steps: int) -> None:
-    assert pace_of([site("a", 0), site("b", 100.0, missed)], TIMING, Pace()).steps == steps
+    assert (
+        interval_for([site("a", 0), site("b", 100.0, missed)], TIMING, SyncInterval()).steps
+        == steps
+    )
 
 
 @pytest.mark.slow
@@ -96,12 +116,14 @@ def test_every_site_fits_or_is_told_and_the_fastest_fits(
     timing: Timing, rounds_s: list[float], step_s: float
 ) -> None:
     sites = [site(str(number), round_s) for number, round_s in enumerate(sorted(rounds_s))]
-    pace = pace_of(sites, replace(timing, step_s=step_s), Pace())
-    assert "0" not in pace.too_slow and 0 <= pace.steps <= LONGEST_PERIOD
-    has_s = max(24, pace.steps) * step_s
-    for link in sites if pace.steps < LONGEST_PERIOD else ():
-        size = max(timing.size_of(pace.up_codings[link.name]), timing.size_of(pace.down_coding))
-        assert link.name in pace.too_slow or size * link.round_s <= HEADROOM * has_s
+    interval = interval_for(sites, replace(timing, step_s=step_s), SyncInterval())
+    assert "0" not in interval.too_slow and 0 <= interval.steps <= LONGEST_INTERVAL
+    has_s = max(24, interval.steps) * step_s
+    for link in sites if interval.steps < LONGEST_INTERVAL else ():
+        size = max(
+            timing.size_of(interval.up_codings[link.name]), timing.size_of(interval.down_coding)
+        )
+        assert link.name in interval.too_slow or size * link.round_s <= HEADROOM * has_s
 
 
 def test_speed_is_known_before_parallel_transfers_have_ended() -> None:
