@@ -95,7 +95,9 @@ class Measured:
         return weighed / sum(self.sizes)
 
     def lost_by(self, kill: Fault) -> float:
-        """Tokens that were lost with a killed process: those trained since its last merged cuts."""
+        """Tokens that were lost with a killed process: those trained since its last merged
+        pseudo-gradients.
+        """
         lives = [life for life in self.reports if life[0] == kill.who]
         before = [life for life in lives if self.reports[life][0][0] < kill.at_s]
         if not before:
@@ -134,19 +136,26 @@ def measure(tapes: Tapes, began_s: float, storm_s: float) -> Measured:
                     if event.step:
                         measured.stepped_s.setdefault(life, at_s)
                 case ev.MergeRecovered():
-                    for cut in (part.cut for part in event.merge.contributions):
-                        life = (cut.id.learner, cut.id.incarnation)
-                        measured.merged_up_to(life, cut.fragment, cut.end_token)
+                    for pseudo_gradient in (part.pseudo_gradient for part in event.merge.terms):
+                        life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation)
+                        measured.merged_up_to(
+                            life, pseudo_gradient.fragment, pseudo_gradient.end_token
+                        )
                 case ev.Merged() if order := orders.pop((event.fragment, event.version), None):
-                    for cut in (part.cut for part in order.contributions):
-                        life = (cut.id.learner, cut.id.incarnation)
-                        measured.merged_up_to(life, cut.fragment, cut.end_token, cut.first_token)
+                    for pseudo_gradient in (part.pseudo_gradient for part in order.terms):
+                        life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation)
+                        measured.merged_up_to(
+                            life,
+                            pseudo_gradient.fragment,
+                            pseudo_gradient.end_token,
+                            pseudo_gradient.first_token,
+                        )
                     if at_s >= storm_s and isinstance(core, SyncerCore):
                         roster = core.state.roster
                         here = (
                             len(roster.everybody()),
                             len(roster.names(LIVE)),
-                            len(order.contributions),
+                            len(order.terms),
                         )
                         measured.rounds.append(Round(at_s, *here))
             for effect in entry.effects:

@@ -13,14 +13,14 @@ from collections.abc import Callable
 import torch
 from websockets.sync.client import connect
 
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import FragmentNews, News, Standing
 from atoll.core.syncer.state import INITIAL
 from atoll.learner.run_terms import FirstContact
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Parcel, in_lane_order
+from atoll.links.transport import Upload, in_lane_order
 from atoll.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.protocol.frames import decode
 from atoll.protocol.frames import encode as frame_of
@@ -42,9 +42,10 @@ def layout_of(num_fragments: int, fragment_numel: int) -> Layout:
     return Layout.from_specs(specs, num_fragments)
 
 
-class Displacement:
-    """Random work that is sent for every cut. Tiles of the same size have the same file, so neither
-    encoding nor hashing takes time. Learners with different seeds agree about as much as real ones.
+class EncodedPseudoGradient:
+    """Random work that is sent for every pseudo-gradient. Tiles of the same size have the same
+    file, so neither encoding nor hashing takes time. Learners with different seeds agree about as
+    much as real ones.
     """
 
     def __init__(self, seed: int = 0, codec: Codec = "bf16", size: float = 1e-3) -> None:
@@ -62,11 +63,13 @@ class Displacement:
             self._files[numel] = file, tile_digest(file.body)
         return self._files[numel]
 
-    def parcel(self, layout: Layout, fragment: int, cut: Cut | None) -> Parcel:
+    def upload(
+        self, layout: Layout, fragment: int, pseudo_gradient: PseudoGradient | None
+    ) -> Upload:
         """What the driver would send."""
         files = [self.file(tile.size) for tile in layout.tiles[fragment]]
         digests = {number: digest for number, (_, digest) in enumerate(files)}
-        return Parcel(layout, fragment, cut, lambda tile: files[tile][0].body, digests)
+        return Upload(layout, fragment, pseudo_gradient, lambda tile: files[tile][0].body, digests)
 
 
 class Scripted:
@@ -81,7 +84,7 @@ class Scripted:
             self.endpoint, self.crashes.append, num_connections=num_connections
         )
         self.own = self.transport.connect()
-        self.incarnation = self.step = self.cuts = self.num_dropped = 0
+        self.incarnation = self.step = self.num_sent = self.num_dropped = 0
         self.calls: deque[FragmentNews] = deque()
         self.called: dict[int, int] = {}
         self.heard = (0, 0)
@@ -125,13 +128,13 @@ class Scripted:
         while not self._begun:
             if self.hear(JOIN_S).initialise and not has_sent:
                 has_sent = True
-                zeros = Displacement(size=0.0)
+                zeros = EncodedPseudoGradient(size=0.0)
                 for fragment in range(self.layout.num_fragments):
-                    parcel = zeros.parcel(self.layout, fragment, None)
-                    self.transport.upload(self.own, parcel, lambda: True, again=False)
+                    upload = zeros.upload(self.layout, fragment, None)
+                    self.transport.upload(self.own, upload, lambda: True, again=False)
                     on_sent(fragment)
 
-    def say(self, *sending: Cut) -> None:
+    def say(self, *sending: PseudoGradient) -> None:
         """Send the learner's state."""
         self.said += 1
         standing = Standing(
@@ -178,27 +181,29 @@ class Scripted:
 
     # ------------------------------------------------------------ bulk
 
-    def next_cut(self, fragment: int, round: int = 0) -> Cut:
-        """Make the next cut."""
-        self.cuts += 1
-        id = CutId(self.name, self.incarnation, self.cuts)
+    def next_pseudo_gradient(self, fragment: int, round: int = 0) -> PseudoGradient:
+        """Make the next pseudo-gradient."""
+        self.num_sent += 1
+        id = PseudoGradientId(self.name, self.incarnation, self.num_sent)
         first, end = self._through.get(fragment, 0), self.step * STEP_TOKENS
         steps = max(1, (end - first) // STEP_TOKENS)
         base = self.versions.get(fragment, 0)
-        return Cut(id, fragment, base, first, end, steps, round, self.step)
+        return PseudoGradient(id, fragment, base, first, end, steps, round, self.step)
 
-    def contribute(self, call: FragmentNews, what: Displacement) -> None:
-        """Answer a call: send a cut with all its tiles, and the commit."""
-        cut = self.next_cut(call.fragment, call.call)
-        self.say(cut)
-        self.transport.send_tiles(self.own, what.parcel(self.layout, cut.fragment, cut))
-        self.commit(cut, what)
+    def contribute(self, call: FragmentNews, what: EncodedPseudoGradient) -> None:
+        """Answer a call: send a pseudo-gradient with all its tiles, and the commit."""
+        pseudo_gradient = self.next_pseudo_gradient(call.fragment, call.call)
+        self.say(pseudo_gradient)
+        self.transport.send_tiles(
+            self.own, what.upload(self.layout, pseudo_gradient.fragment, pseudo_gradient)
+        )
+        self.commit(pseudo_gradient, what)
 
-    def commit(self, cut: Cut, what: Displacement) -> None:
-        """Commit a cut whose tiles were sent."""
-        parcel = what.parcel(self.layout, cut.fragment, cut)
-        self.transport.upload(self.own, parcel, lambda: True, again=True)
-        self._through[cut.fragment] = cut.end_token
+    def commit(self, pseudo_gradient: PseudoGradient, what: EncodedPseudoGradient) -> None:
+        """Commit a pseudo-gradient whose tiles were sent."""
+        upload = what.upload(self.layout, pseudo_gradient.fragment, pseudo_gradient)
+        self.transport.upload(self.own, upload, lambda: True, again=True)
+        self._through[pseudo_gradient.fragment] = pseudo_gradient.end_token
 
     def fetch(self, fragment: int, is_checked: bool = False) -> int:
         """Download a fragment's newest step without decoding it. Returns its size."""

@@ -38,15 +38,15 @@ from typing import Any
 
 import torch
 from _common import instructions, machine, write_results
-from _scripted import Displacement, Scripted
+from _scripted import EncodedPseudoGradient, Scripted
 from _syncer import RUN, ScriptedSyncer, disk_reads_bytes, family_of, peak_bytes, process_cpu_s
 
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.links.transport import NUM_CONNECTIONS
 from atoll.protocol.passes import Role
 from atoll.protocol.tls import client_context, server_context
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedWork, Work, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
 from atoll.tensors.settings import OuterSettings, Rule
 from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
 
@@ -76,9 +76,9 @@ class Rounds:
 
     def __init__(self, syncer: ScriptedSyncer, layout: Layout, M: int) -> None:
         self.syncer, self.layout, self.M = syncer, layout, M
-        self.works = [Displacement(seed, "int4") for seed in range(M)]
-        for work, fragment in product(self.works, range(layout.num_fragments)):
-            work.parcel(layout, fragment, None)  # encodes the tiles now
+        self.pseudo_gradients = [EncodedPseudoGradient(seed, "int4") for seed in range(M)]
+        for values, fragment in product(self.pseudo_gradients, range(layout.num_fragments)):
+            values.upload(layout, fragment, None)  # encodes the tiles now
         self.cpu_s, self.wall_s = defaultdict[str, float](float), defaultdict[str, float](float)
         self.pool = ThreadPoolExecutor(M)
         self.learners: list[Scripted] = []
@@ -116,7 +116,7 @@ class Rounds:
         while not all(one.calls for one in self.learners):
             for one in self.learners:
                 # Steps take no time, so they would pile up while a slow merge delays the call.
-                if one.step < one.cuts + self.layout.num_fragments + 1:
+                if one.step < one.num_sent + self.layout.num_fragments + 1:
                     one.train()
             with suppress(TimeoutError):  # not every step brings a call
                 for one in self.learners:
@@ -124,14 +124,14 @@ class Rounds:
                         one.hear(0.5 if self.learners[0].calls else 0.05)
         calls = [one.calls.popleft() for one in self.learners]
         fragment, version = calls[0].fragment, self.learners[0].versions[calls[0].fragment]
-        cuts = [one.next_cut(fragment, calls[0].call) for one in self.learners]
+        descriptions = [one.next_pseudo_gradient(fragment, calls[0].call) for one in self.learners]
 
-        def send(one: Scripted, work: Displacement, cut: Cut) -> None:
-            one.say(cut)
-            one.transport.send_tiles(one.own, work.parcel(self.layout, fragment, cut))
+        def send(one: Scripted, values: EncodedPseudoGradient, described: PseudoGradient) -> None:
+            one.say(described)
+            one.transport.send_tiles(one.own, values.upload(self.layout, fragment, described))
 
-        def commit(one: Scripted, work: Displacement, cut: Cut) -> None:
-            one.commit(cut, work)
+        def commit(one: Scripted, values: EncodedPseudoGradient, described: PseudoGradient) -> None:
+            one.commit(described, values)
             while one.versions[fragment] == version:
                 one.hear(WAIT_S)
 
@@ -139,9 +139,9 @@ class Rounds:
             one.fetch(fragment, is_checked=one is self.learners[0])
 
         parts: dict[str, Callable[..., None]] = {"receive": send, "merge": commit, "serve": fetch}
-        for name, work in parts.items():
+        for name, part in parts.items():
             with self.part(name):
-                list(self.pool.map(work, self.learners, self.works, cuts))
+                list(self.pool.map(part, self.learners, self.pseudo_gradients, descriptions))
         return fragment
 
 
@@ -204,11 +204,13 @@ def check(rounds: Rounds, rule: Rule, fragment: int, values: torch.Tensor, versi
     """Merge a fragment's first group of tiles again with torch alone, and compare the bits."""
     use, tiles = kernels, rounds.layout.tiles[fragment]
     tiles = tuple(tile for tile in tiles if tile.group == tiles[0].group)
-    works = [
-        Work([measured(use, tile, work.file(tile.size)[0]) for tile in tiles], 1 / rounds.M)
-        for work in rounds.works
+    pseudo_gradients = [
+        TiledPseudoGradient(
+            [measured(use, tile, sent.file(tile.size)[0]) for tile in tiles], 1 / rounds.M
+        )
+        for sent in rounds.pseudo_gradients
     ]
-    merged = MergedWork(use, rule, tiles, works)
+    merged = MergedTiles(use, rule, tiles, pseudo_gradients)
     for index, tile in enumerate(tiles):
         momentum, expected = torch.zeros(tile.size, dtype=torch.bfloat16), torch.zeros(tile.size)
         for _ in range(version):

@@ -32,7 +32,7 @@ from typing import Any
 
 import torch
 from _common import instructions, machine, write_results
-from _scripted import STEP_TOKENS, Displacement, Scripted
+from _scripted import STEP_TOKENS, EncodedPseudoGradient, Scripted
 from _syncer import ScriptedSyncer
 
 import atoll
@@ -68,7 +68,7 @@ class Row:
 
 def script(one: Scripted, stop: threading.Event, phase_s: float) -> None:
     """A scripted learner's life: take steps, answer calls, and download versions."""
-    what = Displacement()
+    what = EncodedPseudoGradient()
     step_at_s = time.monotonic() + phase_s
     while not stop.is_set():
         with suppress(TimeoutError):
@@ -78,7 +78,8 @@ def script(one: Scripted, stop: threading.Event, phase_s: float) -> None:
         if time.monotonic() >= step_at_s:
             step_at_s += STEP_S
             one.train()
-            # As in a real learner, a cut waits for the end of the step, and answers the last call.
+            # As in a real learner, a pseudo-gradient waits for the end of the step, and answers the
+            # last call.
             calls = {call.fragment: call for call in one.calls}
             one.calls.clear()
             for call in calls.values():

@@ -1,6 +1,6 @@
 """What the parts of a merge cost, in processor seconds per 10^9 parameters, on one thread.
 
-Four contributions to one matrix of 4,096 x 4,096 are merged with each rule and codec: with the
+Four pseudo-gradients of one matrix of 4,096 x 4,096 are merged with each rule and codec: with the
 fused kernels and with torch alone. `lifted` costs more for wider
 matrices. For scale, `copy` is the time to copy the bytes that an int4 merge has to read and write.
 Everything is measured in turn (A B A B), because the speed of a shared machine drifts.
@@ -22,7 +22,7 @@ from _common import instructions, processor, write_results
 from atoll.store.log.chain import tile_digest
 from atoll.tensors import Layout, TensorSpec, fused, kernels
 from atoll.tensors.kernels import Kernels
-from atoll.tensors.merge import MergedWork, Work, measured, products
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured, products
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
@@ -36,15 +36,18 @@ def parts(use: Kernels, codec: Codec, tiles: tuple[Tile, ...]) -> dict[str, Call
     files = [[TileFile.of(codec, 1e-3 * torch.randn(t.size)) for t in tiles] for _ in range(M)]
     momentum = [torch.zeros(tile.size, dtype=torch.bfloat16) for tile in tiles]
 
-    def arrive() -> list[Work]:
-        return [Work(list(map(partial(measured, use), tiles, each)), 1 / M) for each in files]
+    def arrive() -> list[TiledPseudoGradient]:
+        return [
+            TiledPseudoGradient(list(map(partial(measured, use), tiles, each)), 1 / M)
+            for each in files
+        ]
 
     def merge(rule: Rule) -> None:
-        merged = MergedWork(use, rule, tiles, works)
+        merged = MergedTiles(use, rule, tiles, pseudo_gradients)
         for index, state in enumerate(momentum):
             merged.step_(index, state, OuterSettings(), codec)
 
-    works = arrive()
+    pseudo_gradients = arrive()
     return {
         "measure": arrive,
         "compare": lambda: [products(use, each, 0) for each in zip(*files, strict=True)],
@@ -64,16 +67,20 @@ def main() -> None:
     layout = Layout.from_specs([TensorSpec("w", (asked.width, asked.width), "matrix")], 1)
     # Each byte of a copy is read and written, so half as many are enough.
     source = torch.ones(int(layout.numel * (4 + 0.53 * (M + 1)) / 2), dtype=torch.uint8)
-    works: dict[str, Callable[[], object]] = {"copy": partial(source.clone().copy_, source)}
+    pseudo_gradients: dict[str, Callable[[], object]] = {
+        "copy": partial(source.clone().copy_, source)
+    }
     for name, use in {"fused": fused, "torch": kernels}.items():
         for codec in CODECS:
             found = parts(use, codec, layout.tiles[0])
-            works |= {f"{name} {codec} {part}": work for part, work in found.items()}
-    costs: dict[str, list[float]] = {name: [] for name in works}
+            pseudo_gradients |= {
+                f"{name} {codec} {part}": pseudo_gradient for part, pseudo_gradient in found.items()
+            }
+    costs: dict[str, list[float]] = {name: [] for name in pseudo_gradients}
     for _ in range(asked.repeats):
-        for name, work in works.items():
+        for name, pseudo_gradient in pseudo_gradients.items():
             began_s = time.process_time()
-            work()
+            pseudo_gradient()
             costs[name].append((time.process_time() - began_s) / layout.numel * 1e9)
     report = {name: round(median(each), 2) for name, each in costs.items()}
     print(

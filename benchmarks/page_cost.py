@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 from _common import machine, write_results
-from _scripted import Displacement, Scripted, layout_of
+from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
@@ -32,7 +32,7 @@ FRAGMENT_NUMEL = 1 << 16
 
 def train(learners: list[Scripted], step_s: float, stop: threading.Event) -> None:
     """Let all learners make steps, on one thread."""
-    what = Displacement()
+    what = EncodedPseudoGradient()
     next_s = time.monotonic()
     while not stop.is_set():
         for each in learners:

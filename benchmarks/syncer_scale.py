@@ -5,10 +5,10 @@ Each reports its steps, answers every call with the same random numbers, and dow
 without decoding it. Every round waits for all of them. CPU times show whether the syncer or the
 learners are the limit.
 
-For each M it prints contributions merged per second, bytes per second, and how long it takes from
-the end of a round until the merge is on disk. Small fragments (64 Ki parameters) show the cost of
-the protocol, large ones (4 Mi) that of the data. There is no aim, because the result depends on the
-machine.
+For each M it prints pseudo-gradients merged per second, bytes per second, and how long it takes
+from the end of a round until the merge is on disk. Small fragments (64 Ki parameters) show the cost
+of the protocol, large ones (4 Mi) that of the data. There is no aim, because the result depends on
+the machine.
 
     python benchmarks/syncer_scale.py [--quick] [--learners 2 4 8 16 32] [--seconds 12]
 """
@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 from _common import machine, write_results
-from _scripted import Displacement, Scripted, layout_of
+from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
 SEED = 0
@@ -41,7 +41,7 @@ class Row:
 
     size: str
     M: int
-    contributions_per_s: list[float]
+    merged_per_s: list[float]
     in_gb_s: float
     out_gb_s: float
     durable_s: float
@@ -49,7 +49,7 @@ class Row:
     cpu_syncer: float
     cpu_learners: float
     dropped: int
-    """Cuts that came after the end of their round."""
+    """Pseudo-gradients that came after the end of their round."""
 
 
 class Swarm:
@@ -58,7 +58,7 @@ class Swarm:
     def __init__(self, syncer: ScriptedSyncer, M: int, numel: int) -> None:
         self.stop = threading.Event()
         self.errors: list[BaseException] = []
-        self.what = Displacement(SEED)
+        self.what = EncodedPseudoGradient(SEED)
         layout = layout_of(P, numel)
         self.learners = [Scripted(syncer.invite, f"learner-{i}", layout) for i in range(M)]
         for one in self.learners:
@@ -108,7 +108,7 @@ def measure(size: str, M: int, seconds: float) -> Row:
             time.sleep(seconds / SLICES)
             marks.append(Mark.of(syncer))
         swarm.close()
-    rates = [marks[i + 1].contributions_per_s(marks[i]) for i in range(SLICES)]
+    rates = [marks[i + 1].merged_per_s(marks[i]) for i in range(SLICES)]
     first, last = marks[0], marks[-1]
     took_s, merges = last.at_s - first.at_s, last.merges - first.merges
     if not merges:
@@ -134,7 +134,7 @@ class Mark:
     """The syncer's counters at one time."""
 
     at_s: float
-    contributions: int
+    pseudo_gradients: int
     merges: int
     merge_s: float
     bytes_in: int
@@ -157,14 +157,14 @@ class Mark:
             time.process_time(),
         )
 
-    def contributions_per_s(self, before: Mark) -> float:
-        return (self.contributions - before.contributions) / (self.at_s - before.at_s)
+    def merged_per_s(self, before: Mark) -> float:
+        return (self.pseudo_gradients - before.pseudo_gradients) / (self.at_s - before.at_s)
 
 
 def show(row: Row) -> None:
-    low, middle, high = (row.contributions_per_s[i] for i in (0, SLICES // 2, SLICES - 1))
+    low, middle, high = (row.merged_per_s[i] for i in (0, SLICES // 2, SLICES - 1))
     print(
-        f"{row.size:6} M {row.M:3}   {middle:7.1f} contributions/s ({low:.1f} to {high:.1f})   "
+        f"{row.size:6} M {row.M:3}   {middle:7.1f} pseudo-gradients/s ({low:.1f} to {high:.1f})   "
         f"in {row.in_gb_s:6.3f} out {row.out_gb_s:6.3f} GB/s   durable merge "
         f"{1e3 * row.durable_s:7.1f} ms   call to version {1e3 * row.call_to_version_s:7.1f} ms   "
         f"cores: syncer {row.cpu_syncer:.2f}, "

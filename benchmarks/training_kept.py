@@ -3,7 +3,7 @@
 A model with 25M parameters trains on the CPU with one torch thread: alone, and as the only learner
 of a run, in turn (A B A B). H = P = 4 with fp32 and steps of 16 tokens, so nearly every step sends
 and receives 25 MB. That is more than the link can carry, and hundreds of times more than in a real
-run. `Mbit/s` only count contributions and versions.
+run. `Mbit/s` only count pseudo-gradients and versions.
 
 * busy: training is as fast as possible, and takes a whole core. On a machine with two cores, the
   syncer then takes time from training.

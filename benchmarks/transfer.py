@@ -3,7 +3,7 @@
 There is one learner, which uses the real connections and transport, but doesn't train.
 It measures in turn (A B A B), with and without TLS:
 
-* in, tiles: upload a contribution's tiles, which the merger measures as they arrive.
+* in, tiles: upload a pseudo-gradient's tiles, which the merger measures as they arrive.
 * in, handed over: a whole upload in a real round, with its commit.
 * out, tiles: download the tiles of a version.
 * out, checked: the same, with SHA-256.
@@ -34,7 +34,7 @@ from typing import Any
 
 import torch
 from _common import Spread, machine, spread, write_results
-from _scripted import Displacement, Scripted, layout_of
+from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
 from atoll.links.transport import NUM_CONNECTIONS
@@ -74,16 +74,18 @@ class Bench:
         self.numel = numel
         self.one = Scripted(syncer.invite, "a", layout_of(1, numel), NUM_CONNECTIONS)
         self.one.join()
-        self.what = Displacement(SEED)
+        self.what = EncodedPseudoGradient(SEED)
 
     def send_tiles(self) -> float:
         """Send the tiles without a commit. The next upload replaces this one."""
         one, begin_s = self.one, time.perf_counter()
-        one.transport.send_tiles(one.own, self.what.parcel(one.layout, 0, one.next_cut(0)))
+        one.transport.send_tiles(
+            one.own, self.what.upload(one.layout, 0, one.next_pseudo_gradient(0))
+        )
         return time.perf_counter() - begin_s
 
     def hand_over(self) -> float:
-        """Upload a contribution in a real round, up to the response to the commit."""
+        """Upload a pseudo-gradient in a real round, up to the response to the commit."""
         one = self.one
         while not one.calls:
             one.train()
@@ -241,13 +243,13 @@ def main() -> None:
         "--quick", action="store_true", help="few repeats, and without writing results"
     )
     parser.add_argument("--repeats", type=int, default=9)
-    parser.add_argument("--mib", type=int, default=32, help="size of a contribution in MiB")
+    parser.add_argument("--mib", type=int, default=32, help="size of a pseudo-gradient in MiB")
     arguments = parser.parse_args()
     repeats, seconds = (2, 2.0) if arguments.quick else (arguments.repeats, 10.0)
     numel = arguments.mib << 19
     torch.set_num_threads(1)
     report: dict[str, Any] = {"machine": machine(), "seed": SEED, "connections": NUM_CONNECTIONS}
-    report |= {"contribution_bytes": 2 * numel, "repeats": repeats, "rows": []}
+    report |= {"upload_bytes": 2 * numel, "repeats": repeats, "rows": []}
     for tls in (False, True):
         with ScriptedSyncer({"protocol": PROTOCOL}, tls=tls) as syncer:
             bench = Bench(syncer, numel)

@@ -216,7 +216,7 @@ def measure(fleet: Fleet, how: str, min_step_s: float, turns: int, seconds: floa
             invite = str(syncer.home / "run.invite")
             together.append(fleet.train(syncer, invite, seconds, min_step_s))
             cpu_s += (syncer.cpu_s() - begun) / (seconds + AHEAD_S)
-            time.sleep(LEAVE_S)  # they send their last contributions
+            time.sleep(LEAVE_S)  # they send their last pseudo-gradients
         status = syncer.status()
     pairs = list(zip(alone, together, strict=True))
     row = Row(

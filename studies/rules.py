@@ -22,7 +22,7 @@ import torch
 import atoll
 from atoll.core.scaling import Scaling
 from atoll.core.sync_interval import Timing
-from atoll.core.syncer import contributions, intervals, scaling
+from atoll.core.syncer import intervals, scaling, weights
 from common import SEEDS, parser_of, thin_link, write_results
 from recipe.tasks import Decoder
 from same_config.tasks import Encoder
@@ -42,7 +42,7 @@ def with_syncer_away(seed: int, has_rule: bool, **settings: Any) -> Result:
     """Eight sites, whose syncer is down for 300 of their 400 steps."""
     task = Decoder(budget_steps=400, peak_rate=3e-3).task()
     failures = [atoll.Failure("killed", 100, 300)]
-    with patch.object(contributions, "MIN_SHARE", contributions.MIN_SHARE if has_rule else 1.0):
+    with patch.object(weights, "MIN_SHARE", weights.MIN_SHARE if has_rule else 1.0):
         return result_of(task, [SITE] * 8, seed=seed, settings=settings, syncer_failures=failures)
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, kernels
-from atoll.tensors.merge import MergedWork, Work, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import TILE_NUMEL, tiles_of
@@ -27,13 +27,13 @@ def averaged(
     """With lr 1 and no momentum, the first increment is the merged work."""
     found = torch.empty(fragment.numel)
     for _, grouped in groupby(tiles_of(fragment, tile_numel), lambda tile: tile.group):
-        tiles, works = list(grouped), []
+        tiles, pseudo_gradients = list(grouped), []
         for number, (vector, share) in enumerate(zip(vectors, shares, strict=True)):
             sent = [
                 measured(kernels, each, TileFile.of(codec, packed(each, vector))) for each in tiles
             ]
-            works.append(Work(sent, share, number in guests))
-        merged = MergedWork(kernels, rule, tiles, works)
+            pseudo_gradients.append(TiledPseudoGradient(sent, share, number in guests))
+        merged = MergedTiles(kernels, rule, tiles, pseudo_gradients)
         for index, tile in enumerate(tiles):
             momentum = torch.zeros(tile.size, dtype=torch.bfloat16)
             step = merged.step_(index, momentum, OuterSettings(1.0, 0.0), "fp32")

@@ -4,7 +4,7 @@
     python tests/fuzz_live.py --inputs 100000 --letters      # to a run without a server
 
 Some senders have no invite, and send bytes and requests. Others have one: they join, and then send
-wrong states, contributions and letters. The inputs are valid ones with random changes.
+wrong states, pseudo-gradients and letters. The inputs are valid ones with random changes.
 
 The syncer must keep running and merge the learner's work. No thread may die, no answer may have
 status 500, and the log must have no errors. Prints the seed. The same seed sends the same inputs.
@@ -41,7 +41,7 @@ from torch import nn  # noqa: E402
 from websockets.exceptions import WebSocketException  # noqa: E402
 
 import atoll  # noqa: E402
-from atoll.core.ids import Cut, CutId  # noqa: E402
+from atoll.core.ids import PseudoGradient, PseudoGradientId  # noqa: E402
 from atoll.core.messages import Standing  # noqa: E402
 from atoll.protocol import WireError  # noqa: E402
 from atoll.protocol.constants import PROTOCOL  # noqa: E402
@@ -69,13 +69,13 @@ PATHS = [
     "/", "/healthz", "/metrics", "/api/status", "/api/history?after=0", f"{ROOT}/settings",
     f"{ROOT}/layout", f"{ROOT}/model-files", f"{ROOT}/fragments/0",
     f"{ROOT}/fragments/1?base=0", f"{ROOT}/initial/1/commit", f"{ROOT}/evaluation?loss=2",
-    f"{ROOT}/contributions/guest.1.1/0/commit", f"{ROOT}/control",
+    f"{ROOT}/pseudo-gradients/guest.1.1/0/commit", f"{ROOT}/control",
     f"{ROOT}/stop", f"{ROOT}/retire?learner=a", f"{ROOT}/revoke?name=a",
 ]  # fmt: skip
 PATHS += [
     f"{LANE}{ROOT}/{each}"
     for each in (
-        "initial/0/0", "contributions/guest.1.1/0/0", "contributions/a.1.9/1/0",
+        "initial/0/0", "pseudo-gradients/guest.1.1/0/0", "pseudo-gradients/a.1.9/1/0",
         *(f"f/00/00000000-0001-000001.all.{end}" for end in ("0000", "spare0", "folded0000")),
     )
 ]  # fmt: skip
@@ -105,7 +105,7 @@ def body(dice: random.Random) -> bytes:
         return b""
     if kind == 1:
         return dice.randbytes(dice.choice([1, 100, 520, 5000]))
-    plain = {"tiles": ["0" * 32], "cut": None, "texts": {}, "x": [1]}
+    plain = {"tiles": ["0" * 32], "pseudo_gradient": None, "texts": {}, "x": [1]}
     text = json.dumps(plain)
     return (changed(text, dice) if kind > 2 else text).encode(errors="replace")
 
@@ -190,7 +190,7 @@ class Attack:
                 connection.source_address = self._host()  # type: ignore[attr-defined]
 
     def take_part(self, until: int) -> None:
-        """Join, then send random states and contributions."""
+        """Join, then send random states and pseudo-gradients."""
         number = 0
         while number < until:
             client = Client(self.port, "guest", f"p{number}", self.layout, pass_=GUEST)
@@ -247,13 +247,13 @@ class Attack:
             now, **{name: odd[name]() for name in dice.sample(list(odd), dice.randrange(4))}
         )
 
-    def _cut(self, now: Standing) -> Cut:
+    def _cut(self, now: Standing) -> PseudoGradient:
         dice = self.dice
         life = now.incarnation if dice.random() < 0.9 else self._number()
         first = self._number([0, 0, 100, *NUMBERS])
         steps = self._number([1, 2, 10, *NUMBERS])
-        return Cut(
-            CutId("guest", life, self._number([*range(1, 20), *NUMBERS])),
+        return PseudoGradient(
+            PseudoGradientId("guest", life, self._number([*range(1, 20), *NUMBERS])),
             dice.choice([0, 0, 1, 1, 2, -1]),
             self._number([0, 1, 2, *NUMBERS]),
             first,
@@ -264,26 +264,31 @@ class Attack:
         )
 
     def _contribute(self, client: Client) -> None:
-        """Upload a random cut."""
-        dice, cut = self.dice, self._cut(client.standing)
-        if dice.random() < 0.5:  # a valid cut with random values
+        """Upload a random pseudo-gradient."""
+        dice, pseudo_gradient = self.dice, self._cut(client.standing)
+        if dice.random() < 0.5:  # a valid pseudo-gradient with random values
             now, fragment = client.standing, dice.randrange(2)
-            id, base = CutId("guest", now.incarnation, now.number), client.chain(fragment).version
+            id, base = (
+                PseudoGradientId("guest", now.incarnation, now.number),
+                client.chain(fragment).version,
+            )
             first = max(0, now.tokens - 100)
-            cut = Cut(id, fragment, base, first, first + 100, 1, 0, max(1, now.step))
-        fragment = cut.fragment % self.layout.num_fragments
+            pseudo_gradient = PseudoGradient(
+                id, fragment, base, first, first + 100, 1, 0, max(1, now.step)
+            )
+        fragment = pseudo_gradient.fragment % self.layout.num_fragments
         values = torch.randn(self.layout.fragments[fragment].numel)
         values *= dice.choice([0.0, 0.01, 1.0, 1e30])
         files = files_of(self.layout.tiles[fragment], "bf16", values)
-        where = f"{ROOT}/contributions/{cut.id}/{cut.fragment}"
+        where = f"{ROOT}/pseudo-gradients/{pseudo_gradient.id}/{pseudo_gradient.fragment}"
         for tile, data in enumerate(files):
             if dice.random() < 0.2:
                 num_kept = dice.choice([0, HEADER_BYTES])
                 files[tile] = data[:num_kept] + dice.randbytes(len(data) - num_kept)
             for each in dice.choice([[files[tile]], [files[tile], data, b"x"], []]):
                 self.seen[f"tile {client.http.put_tile(where, tile, each).status}"] += 1
-        reply = client.http.commit(where, files, cut)
-        self.seen[f"contribution {reply.status}"] += 1
+        reply = client.http.commit(where, files, pseudo_gradient)
+        self.seen[f"pseudo-gradient {reply.status}"] += 1
         self.seen["500"] += reply.status == 500
 
     # ------------------------------------------------------------ letters

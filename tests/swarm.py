@@ -34,7 +34,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import progress
-from atoll.core.syncer.contributions import contribution_of
+from atoll.core.syncer.weights import term_of
 from atoll.simulator.invariants import Violation
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
@@ -294,13 +294,13 @@ class OwnData(Payload):
         is_high = self.sign == "loss" and learner == self.trusted[-1]
         return {"loss": self.dice.gauss(4.0 if is_high else 0.5, 0.1)}
 
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-        ours = [part for part in order.contributions if part.cut.id.learner in self.trusted]
+    def merge(self, order: Merge, terms: dict[str, bytes]) -> str:
+        ours = [part for part in order.terms if part.pseudo_gradient.id.learner in self.trusted]
         cosine = -0.3 if self.sign == "cosine" else 0.0
-        self.cosines = tuple((part.cut.id.learner, cosine) for part in ours if len(ours) > 1)
-        assert all(0 <= part.counts <= 1 for part in order.contributions), (
-            "steps count more than once"
+        self.cosines = tuple(
+            (part.pseudo_gradient.id.learner, cosine) for part in ours if len(ours) > 1
         )
+        assert all(0 <= part.counts <= 1 for part in order.terms), "steps count more than once"
         assert all(0 <= p.scale / len(ours) <= 1 + 1e-9 for p in ours), "work is amplified"
         # Only the data of sites that have joined can be compared.
         present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
@@ -308,9 +308,9 @@ class OwnData(Payload):
         needed_steps = self.needed_steps[order.fragment]
         self.longest_interval = max(self.longest_interval, needed_steps)
         for part in ours if order.leads else ():
-            data = self.data[part.cut.id.learner]
-            usual = contribution_of(part.cut, order.version - 1, self.settings, needed_steps)
-            steps = part.counts * part.cut.steps * usual.scale
+            data = self.data[part.pseudo_gradient.id.learner]
+            usual = term_of(part.pseudo_gradient, order.version - 1, self.settings, needed_steps)
+            steps = part.counts * part.pseudo_gradient.steps * usual.scale
             gained[data] += steps / self.sizes.get(data, 1.0)
             self.counted[data] += steps
         self.ahead = {  # data starts afresh after a trial, or if the run has stopped expecting it
@@ -327,7 +327,7 @@ class OwnData(Payload):
             assert self.ahead[key] <= 2 * self.longest_interval + 1e-6, (
                 f"{one} ran ahead of {other}"
             )
-        return super().merge(order, contributions)
+        return super().merge(order, terms)
 
 
 class Storm:
@@ -450,7 +450,7 @@ def expect_progress(world: World, slower: float = 1.0) -> None:
         if min(rounds) < max(2, max(rounds) // 2):
             return f"merges by fragment {rounds}"
         recent = list(world.checks.merged_in)[merged_before:]
-        merged = {(cut.learner, fragment) for cut, fragment in recent}
+        merged = {(pseudo_gradient.learner, fragment) for pseudo_gradient, fragment in recent}
         told = {*world.syncer.core.state.interval.too_slow}  # any other site has to count
         wanted = {(name, p) for name in able if name not in told for p in range(settings.P)}
         return f"nothing merged of {sorted(wanted - merged)}" if wanted - merged else ""
@@ -534,14 +534,17 @@ def _round_s(node: LearnerNode, world: World) -> float:
 
 
 def _keeps_up(node: LearnerNode, world: World) -> bool:
-    """Whether the learner's link is fast enough to send a cut before its base is too old.
+    """Whether the learner's link is fast enough to send a pseudo-gradient before its base is too
+    old.
 
     Versions can come up to a step earlier than every H steps: a learner that had nearly finished a
     step at one call needs only H - 1 more whole steps until the next.
     """
     fastest_s = min(each.island.step_s for each in world.learners.values())
     link, step_s = node.island.link, node.island.step_s
-    if node.island.num_processes > 1:  # the cut and the install each wait for another step
+    if (
+        node.island.num_processes > 1
+    ):  # the pseudo-gradient and the install each wait for another step
         step_s *= 3
     there_and_back_s = 2 * (link.bulk_s + link.delay_s + link.jitter_s) + 4 * link.delay_s + step_s
     if world.settings.unmerged == "drop" and 4 * step_s > world.settings.H * fastest_s:

@@ -34,7 +34,8 @@ IN_STORE = (
     r"doc/(status|history|model-files|run-file|placement)/[0-9]{12}",
     r"f/[0-9]+/[0-9]{8}-[0-9]+-[0-9]+\.(step|all)\.(spare|folded|rounded)?[0-9]+",
     r"(in|to)/[^/]+/[A-Za-z0-9_-]*\.[0-9a-f]+\.[0-9]{8,12}",
-    r"up/[^/]+/[A-Za-z0-9_-]*\.(contributions|initial)-[^/]+\.[0-9]{4,}",
+    # Until Atoll 0.5, pseudo-gradients were uploaded as "contributions".
+    r"up/[^/]+/[A-Za-z0-9_-]*\.(pseudo-gradients|contributions|initial)-[^/]+\.[0-9]{4,}",
     r"probe/[0-9a-f]{16}",
     r"\.new/[0-9a-f]{8}-[0-9]+",
 )

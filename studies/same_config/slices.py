@@ -147,7 +147,7 @@ def main() -> None:
             add(f"{name}, restarted, at its own rate", task, restarted)
         add(f"{name}, speeds of 4:1", task, loops(2, 4))
         with (
-            patch("atoll.core.syncer.contributions.weight_of", operator.mul),
+            patch("atoll.core.syncer.weights.weight_of", operator.mul),
             patch("atoll.core.syncer.rounds.weight_of", operator.mul),
         ):
             add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4))

@@ -22,7 +22,7 @@ import pytest
 import swarm
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.state import LEAVING, OVER, TRAINING
 from atoll.core.settings import RunSettings
@@ -32,7 +32,7 @@ from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, Core, World
-from pair import HandLearner, HandSyncer, codes, new_cut, of
+from pair import HandLearner, HandSyncer, codes, new_pseudo_gradient, of
 
 FAULTS_S = 25.0
 
@@ -53,16 +53,18 @@ class Copies(Payload):
     def forget(self, learner: str, fragment: int, number: int) -> None:
         self.kept[learner].discard((fragment, number))
 
-    def upload(self, cut: Cut) -> bytes:
-        assert (cut.fragment, cut.id.number) in self.kept[cut.id.learner]
+    def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
+        assert (pseudo_gradient.fragment, pseudo_gradient.id.number) in self.kept[
+            pseudo_gradient.id.learner
+        ]
         return b"bytes"
 
     def install(self, learner: str, order: fx.InstallOrder) -> None:
-        assert not order.scale or (order.fragment, order.merged_cut) in self.kept[learner]
+        assert not order.scale or (order.fragment, order.merged_number) in self.kept[learner]
 
-    def merge(self, order: fx.Merge, contributions: dict[str, bytes]) -> str:
-        assert all(contributions.values()), "an upload was discarded too early"
-        return super().merge(order, contributions)
+    def merge(self, order: fx.Merge, terms: dict[str, bytes]) -> str:
+        assert all(terms.values()), "an upload was discarded too early"
+        return super().merge(order, terms)
 
 
 class RoughNode(LearnerNode):
@@ -75,7 +77,7 @@ class RoughNode(LearnerNode):
 
     def tell(self, event: ev.LearnerEvent) -> None:
         if isinstance(event, ev.Uploaded) and self._happens():
-            event = ev.UploadFailed(event.cut, "the answer was lost", final=False)
+            event = ev.UploadFailed(event.pseudo_gradient, "the answer was lost", final=False)
         super().tell(event)
 
     def _happens(self) -> bool:
@@ -111,19 +113,32 @@ class RoughWorld(World):
             state, kept = node.core.state, self.payload.kept[node.name]
             if node.alive and state.phase != OVER:
                 orders = [*node.queued, *node.cuts.values(), *node.installs.values()]
-                cuts = {order.fragment for order in of(orders, fx.CutOrder)}
-                assert cuts == {held.number for held in state.holdings if held.cut}
+                pseudo_gradients = {order.fragment for order in of(orders, fx.CutOrder)}
+                assert pseudo_gradients == {held.number for held in state.holdings if held.cut}
                 installs = {order.fragment for order in of(orders, fx.InstallOrder)}
                 assert installs == {held.number for held in state.holdings if held.install}
             ledgers = [holding.ledger for holding in state.holdings if state.phase != OVER]
-            cuts = [cut for ledger in ledgers for cut in ledger.outstanding]
-            assert kept == {(cut.fragment, cut.id.number) for cut in cuts}
+            pseudo_gradients = [
+                pseudo_gradient for ledger in ledgers for pseudo_gradient in ledger.outstanding
+            ]
+            assert kept == {
+                (pseudo_gradient.fragment, pseudo_gradient.id.number)
+                for pseudo_gradient in pseudo_gradients
+            }
         state = self.syncer.core.state
         wanted = []
         for fragment in state.fragments:
-            wanted += [cut for name in state.roster.members for cut in fragment.cuts_of(name)]
-            wanted += [part.cut for part in fragment.merge.contributions] if fragment.merge else []
-        assert set(self.syncer.contributions) <= {f"{cut.id}/{cut.fragment}" for cut in wanted}
+            wanted += [
+                pseudo_gradient
+                for name in state.roster.members
+                for pseudo_gradient in fragment.pseudo_gradients_of(name)
+            ]
+            wanted += (
+                [part.pseudo_gradient for part in fragment.merge.terms] if fragment.merge else []
+            )
+        assert set(self.syncer.weights) <= {
+            f"{pseudo_gradient.id}/{pseudo_gradient.fragment}" for pseudo_gradient in wanted
+        }
 
 
 def check_lives(state: SyncerState) -> None:
@@ -177,21 +192,21 @@ def test_rough_run_keeps_its_books_and_recovers(seed: int) -> None:
 # Bugs that such runs have found.
 
 
-def test_call_with_an_empty_cut_is_answered_at_the_next_boundary() -> None:
+def test_call_with_an_empty_pseudo_gradient_is_answered_at_the_next_boundary() -> None:
     """An install at the same boundary drops all work, so there is nothing to cut."""
     learner = HandLearner(receipt="overwrite", unmerged="drop")
     learner.steps(2)
     learner.publish(0, 1)
     learner.call()
     assert not of(learner.boundary(), fx.Upload)
-    assert new_cut(learner.boundary()).call == learner.round_number
+    assert new_pseudo_gradient(learner.boundary()).call == learner.round_number
 
 
-def test_dropped_cut_is_not_merged_if_uploaded_again() -> None:
+def test_dropped_pseudo_gradient_is_not_merged_if_uploaded_again() -> None:
     """The first upload was spoiled. The second began before the learner knew that."""
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
-    cut = syncer.cut("a")
-    syncer(ev.Arrived(cut, "non_finite"))
-    assert codes(syncer(ev.Arrived(cut)), fx.Discard) == ["dropped"]
-    assert not syncer.fragment().has(cut.id)
+    pseudo_gradient = syncer.cut("a")
+    syncer(ev.Arrived(pseudo_gradient, "non_finite"))
+    assert codes(syncer(ev.Arrived(pseudo_gradient)), fx.Discard) == ["dropped"]
+    assert not syncer.fragment().has(pseudo_gradient.id)

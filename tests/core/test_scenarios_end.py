@@ -216,10 +216,10 @@ def test_last_work_of_a_site_that_is_killed_while_it_leaves_is_kept() -> None:
     syncer = HandSyncer("a", "b", H=80, run={"max_away_s": 10.0})
     syncer.steps(2)
     syncer.say("b", steps_ahead=0)
-    cut = syncer.arrive("b", call=0)
+    pseudo_gradient = syncer.arrive("b", call=0)
     syncer.lose("b")
     syncer.wait(20.0)
-    assert syncer.fragment().has(cut.id) and not syncer.core.state.missing["b"].is_done
+    assert syncer.fragment().has(pseudo_gradient.id) and not syncer.core.state.missing["b"].is_done
 
 
 def test_no_alarm_follows_an_evaluation() -> None:
@@ -271,7 +271,9 @@ def test_only_the_last_lease_of_a_site_that_left_in_order_is_read_again() -> Non
 
 
 @pytest.mark.parametrize("rounds", [1, 3])
-def test_site_whose_cut_missed_its_round_leaves_without_waiting_for_the_next(rounds: int) -> None:
+def test_site_whose_pseudo_gradient_missed_its_round_leaves_without_waiting_for_the_next(
+    rounds: int,
+) -> None:
     run = sail((1, 1, 3.1))
     run.go(rounds * run.world.settings.H)
     run.until(lambda: any("c" in fragment.fallback for fragment in run.syncer.state.fragments))

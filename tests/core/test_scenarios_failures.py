@@ -48,7 +48,7 @@ def test_others_do_not_wait_for_a_dead_learner() -> None:
     assert {each.code for each in later} == {"all_in"}, "rounds wait for it"
 
 
-def test_dead_learner_only_loses_steps_since_its_last_merged_cut() -> None:
+def test_dead_learner_only_loses_steps_since_its_last_merged_pseudo_gradient() -> None:
     run = began(sail([1.0, 1.0]))
     merged = {p: run.syncer.state.roster.members["b"].through[p] for p in range(3)}
     trained = run["b"].tokens
@@ -265,7 +265,7 @@ def test_learners_ignore_an_old_syncer() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", ["non_finite", "checksum", "size"])
-def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
+def test_invalid_pseudo_gradient_is_dropped_and_reported(defect: str) -> None:
     run = began(sail([1.0, 1.0]))
     run["b"].next_defect = defect
     run.go(60.0)
@@ -273,7 +273,7 @@ def test_invalid_contribution_is_dropped_and_reported(defect: str) -> None:
     assert run.dropped.count(("b", defect)) == 1
     notes = [text for _, code, text in run.notes if code == defect]
     assert len(notes) == 1 and "was not merged" in notes[0]
-    assert set(run.fates("b")) <= NOTHING_LOST, "with carry its work is in the next cut"
+    assert set(run.fates("b")) <= NOTHING_LOST, "with carry its work is in the next pseudo-gradient"
 
 
 @pytest.mark.slow

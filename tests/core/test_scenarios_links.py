@@ -43,12 +43,14 @@ class Work(Payload):
         self.steps: Counter[str] = Counter()
         self.merges: list[Merge] = []
 
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+    def merge(self, order: Merge, terms: dict[str, bytes]) -> str:
         self.merges.append(order)
-        weight = sum(part.weight for part in order.contributions)
-        for part in order.contributions:
-            self.steps[part.cut.id.learner] += part.cut.steps * part.scale * part.weight / weight
-        return super().merge(order, contributions)
+        weight = sum(part.weight for part in order.terms)
+        for part in order.terms:
+            self.steps[part.pseudo_gradient.id.learner] += (
+                part.pseudo_gradient.steps * part.scale * part.weight / weight
+            )
+        return super().merge(order, terms)
 
 
 def start(
@@ -336,7 +338,7 @@ def last_merge(run: Run) -> Merge:
 def codings(run: Run) -> list[str]:
     """Those of the last merge: its version's, and then each site's."""
     merge = last_merge(run)
-    return [merge.coding, *(part.cut.coding for part in merge.contributions)]
+    return [merge.coding, *(part.pseudo_gradient.coding for part in merge.terms)]
 
 
 @pytest.mark.slow

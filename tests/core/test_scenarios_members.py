@@ -11,7 +11,7 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
 from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED
@@ -25,7 +25,7 @@ from pair import (
     codes,
     fates_in,
     leaves,
-    new_cut,
+    new_pseudo_gradient,
     news_for,
     news_in,
     of,
@@ -195,7 +195,7 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
     old = syncer.arrive("b")
     late = syncer.cut("b")
     syncer.join("b")
-    assert old.id in [discard.cut for discard in of(syncer.out, fx.Discard)]
+    assert old.id in [discard.pseudo_gradient for discard in of(syncer.out, fx.Discard)]
     syncer(ev.Arrived(late))
     assert codes(syncer.out, fx.Discard) == ["life_over"]
     syncer.arrive("a")
@@ -204,7 +204,9 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
 
 
 @pytest.mark.parametrize("left", [True, False])
-def test_last_cut_is_merged_if_its_learner_left_but_not_if_it_was_lost(left: bool) -> None:
+def test_last_pseudo_gradient_is_merged_if_its_learner_left_but_not_if_it_was_lost(
+    left: bool,
+) -> None:
     syncer = HandSyncer("a", "b", K=1, run={"max_away_s": 1.0}, first_round_s=100.0)
     syncer.steps(4)
     syncer.arrive("b")
@@ -222,7 +224,7 @@ def test_last_cut_is_merged_if_its_learner_left_but_not_if_it_was_lost(left: boo
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_last_cut_is_merged_at_once_if_no_round_comes_in_time(
+def test_last_pseudo_gradient_is_merged_at_once_if_no_round_comes_in_time(
     returns: bool,
 ) -> None:
     syncer = HandSyncer("a", "b")
@@ -235,7 +237,7 @@ def test_last_cut_is_merged_at_once_if_no_round_comes_in_time(
         syncer.hello("b", "its next process")
     else:
         syncer.leave("a")
-    assert [part.cut.id.learner for part in syncer.fragment().merge.contributions] == ["b"]
+    assert [part.pseudo_gradient.id.learner for part in syncer.fragment().merge.terms] == ["b"]
 
 
 def test_learners_with_new_names_leave_no_state_behind() -> None:
@@ -277,13 +279,13 @@ def test_last_rounds_end_at_their_deadline_without_a_frozen_learner() -> None:
     run.until(lambda: run.syncer.state.phase == "ended", 140.0)
 
 
-def test_cut_for_an_open_round_can_be_the_last_one() -> None:
+def test_pseudo_gradient_for_an_open_round_can_be_the_last_one() -> None:
     syncer = HandSyncer("a")
     syncer.steps(4)
-    cut = syncer.cut("a")
+    pseudo_gradient = syncer.cut("a")
     syncer(ev.StopAsked("enough"))
     syncer.say("a", steps_ahead=0)
-    syncer(ev.Arrived(cut))
+    syncer(ev.Arrived(pseudo_gradient))
     assert phases_in(syncer.merge()) == {"a": ENDED}
     assert syncer.fragment().version == 1
 
@@ -414,30 +416,30 @@ def test_merge_in_both_snapshot_and_log_counts_once() -> None:
     assert (syncer.fragment().version, syncer.fragment().merged_tokens) == (1, 400)
 
 
-def test_restarted_syncer_does_not_merge_a_cut_again() -> None:
+def test_restarted_syncer_does_not_merge_a_pseudo_gradient_again() -> None:
     syncer = HandSyncer("a", "b")
     kept = syncer.core.durable()
     order = syncer.round("a", "b")
     syncer.crash(kept)
     for name in ("a", "b"):
         syncer.back(name)
-    (part, _) = order.contributions
-    syncer(ev.Arrived(part.cut))
+    (part, _) = order.terms
+    syncer(ev.Arrived(part.pseudo_gradient))
     assert codes(syncer.out, fx.Discard) == ["counted"]
 
 
-def test_restarted_syncer_asks_again_for_unmerged_cuts() -> None:
+def test_restarted_syncer_asks_again_for_unmerged_pseudo_gradients() -> None:
     syncer = HandSyncer("a", "b")
     syncer.round("a", "b")
     syncer.steps(4)
-    cut = syncer.arrive("b")
+    pseudo_gradient = syncer.arrive("b")
     syncer.crash(syncer.core.durable())
     assert syncer.fragment().round is None
     syncer.back("b")
-    syncer.beat("b", sent=(cut,))
-    assert fates_in(syncer.out) == [(cut.id.number, WANTED)]
-    syncer(ev.Arrived(cut))
-    assert syncer.fragment().fallback == {"b": cut}
+    syncer.beat("b", sent=(pseudo_gradient,))
+    assert fates_in(syncer.out) == [(pseudo_gradient.id.number, WANTED)]
+    syncer(ev.Arrived(pseudo_gradient))
+    assert syncer.fragment().fallback == {"b": pseudo_gradient}
 
 
 def test_restarted_syncer_uses_new_round_numbers() -> None:
@@ -505,15 +507,15 @@ def test_event_refused_by_the_syncer_has_a_reason_and_changes_nothing(
     assert refused(syncer.core, event) == code
 
 
-def test_syncer_refuses_foreign_and_repeated_cuts() -> None:
+def test_syncer_refuses_foreign_and_repeated_pseudo_gradients() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
-    cut = syncer.arrive("a")
-    assert refused(syncer.core, ev.Arrived(cut)) == "duplicate"
+    pseudo_gradient = syncer.arrive("a")
+    assert refused(syncer.core, ev.Arrived(pseudo_gradient)) == "duplicate"
     foreign = [
-        ev.Cut(CutId("z", 1, 1), 0, 0, 0, 100, 1, 1, 1),
-        ev.Cut(CutId("a", 1, 1), 5, 0, 0, 100, 1, 1, 1),
-        ev.Cut(CutId("a", 1, 1), -1, 0, 0, 100, 1, 1, 1),
+        ev.PseudoGradient(PseudoGradientId("z", 1, 1), 0, 0, 0, 100, 1, 1, 1),
+        ev.PseudoGradient(PseudoGradientId("a", 1, 1), 5, 0, 0, 100, 1, 1, 1),
+        ev.PseudoGradient(PseudoGradientId("a", 1, 1), -1, 0, 0, 100, 1, 1, 1),
     ]
     for each in foreign:
         assert refused(syncer.core, ev.Arrived(each)) == "foreign"
@@ -629,7 +631,7 @@ def test_repeated_messages_change_nothing(times: int) -> None:
     for _ in range(times):
         learner.hear(fragments=called())
     assert len(learner.cuts) == 1
-    sent = new_cut(learner.boundary())
+    sent = new_pseudo_gradient(learner.boundary())
     learner.hear(fragments=called())
     assert not learner.cuts, "a call is answered only once"
     for _ in range(times):

@@ -12,14 +12,14 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.messages import WANTED, Fate, FragmentNews
 from pair import (
     HandLearner,
     called,
     codes,
     leaves,
-    new_cut,
+    new_pseudo_gradient,
     of,
     published,
     refused,
@@ -36,52 +36,66 @@ def install(learner: HandLearner) -> fx.InstallOrder:
 
 
 def after_a_cut(**settings: Any) -> tuple[HandLearner, Any]:
-    """A learner that has sent a cut of five steps, and has done two more."""
+    """A learner that has sent a pseudo-gradient of five steps, and has done two more."""
     learner = HandLearner(**settings)
     learner.steps(4)
-    cut = learner.cut()
+    pseudo_gradient = learner.cut()
     learner.steps(2)
     assert learner.fates() == {"in_flight": 500, "open": 200}
-    return learner, cut
+    return learner, pseudo_gradient
 
 
-# ---------------------------------------------------------------- cuts
+# ---------------------------------------------------------------- pseudo-gradients
 
 
-def test_cut_names_its_base_and_call_and_has_all_open_work() -> None:
+def test_pseudo_gradient_names_its_base_and_call_and_has_all_open_work() -> None:
     learner = HandLearner()
     learner.steps(4)
-    cut = learner.cut()
-    assert (cut.base, cut.call, cut.steps, cut.tokens, cut.at_step) == (0, 1, 5, 500, 5)
-    learner.publish(0, 1, cut)
+    pseudo_gradient = learner.cut()
+    assert (
+        pseudo_gradient.base,
+        pseudo_gradient.call,
+        pseudo_gradient.steps,
+        pseudo_gradient.tokens,
+        pseudo_gradient.at_step,
+    ) == (0, 1, 5, 500, 5)
+    learner.publish(0, 1, pseudo_gradient)
     learner.steps(3)
-    cut = learner.cut()
-    assert (cut.base, cut.call, cut.steps, cut.first_token, cut.end_token) == (1, 2, 4, 500, 900)
+    pseudo_gradient = learner.cut()
+    assert (
+        pseudo_gradient.base,
+        pseudo_gradient.call,
+        pseudo_gradient.steps,
+        pseudo_gradient.first_token,
+        pseudo_gradient.end_token,
+    ) == (1, 2, 4, 500, 900)
 
 
 def test_call_is_answered_at_the_next_boundary() -> None:
     learner = HandLearner()
     learner.steps(1)
     (order,) = of(learner.call(), fx.CutOrder)
-    cut = new_cut(learner.boundary())
-    assert (cut.id, cut.steps) == (order.id, 2)
-    assert learner.last.sending == (cut,)
+    pseudo_gradient = new_pseudo_gradient(learner.boundary())
+    assert (pseudo_gradient.id, pseudo_gradient.steps) == (order.id, 2)
+    assert learner.last.sending == (pseudo_gradient,)
 
 
-def test_repeated_call_is_answered_only_if_the_first_cut_was_refused() -> None:
+def test_repeated_call_is_answered_only_if_the_first_pseudo_gradient_was_refused() -> None:
     learner = HandLearner()
     learner.steps(4)
     again = called()
-    cut = learner.cut()
+    pseudo_gradient = learner.cut()
     assert not of(learner.hear(fragments=again), fx.CutOrder)
-    learner.drop(cut, "checksum")
+    learner.drop(pseudo_gradient, "checksum")
     (order,) = of(learner.hear(fragments=again), fx.CutOrder)
-    assert not of(learner.hear(fragments=again), fx.CutOrder), "the cut is already ordered"
-    second = new_cut(learner.boundary())
-    assert (second.id, second.call) == (order.id, cut.call)
+    assert not of(learner.hear(fragments=again), fx.CutOrder), (
+        "the pseudo-gradient is already ordered"
+    )
+    second = new_pseudo_gradient(learner.boundary())
+    assert (second.id, second.call) == (order.id, pseudo_gradient.call)
 
 
-def test_call_without_work_gets_no_cut() -> None:
+def test_call_without_work_gets_no_pseudo_gradient() -> None:
     learner = HandLearner()
     learner.call()
     effects = learner.boundary(0)
@@ -94,17 +108,20 @@ def test_call_without_work_gets_no_cut() -> None:
 
 
 def test_overwrite_drops_steps_after_the_cut() -> None:
-    learner, cut = after_a_cut(receipt="overwrite")
-    learner.publish(0, 1, cut)
+    learner, pseudo_gradient = after_a_cut(receipt="overwrite")
+    learner.publish(0, 1, pseudo_gradient)
     assert (install(learner).rule, install(learner).scale) == ("set", 0)
     learner.boundary()
     assert learner.fates() == {"merged": 500, "overwritten": 300}
 
 
 def test_keep_subtracts_only_the_merged_part() -> None:
-    learner, cut = after_a_cut(receipt="keep")
-    learner.publish(0, 1, cut)
-    assert (install(learner).rule, install(learner).merged_cut) == ("keep", cut.id.number)
+    learner, pseudo_gradient = after_a_cut(receipt="keep")
+    learner.publish(0, 1, pseudo_gradient)
+    assert (install(learner).rule, install(learner).merged_number) == (
+        "keep",
+        pseudo_gradient.id.number,
+    )
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 300}
     assert learner.cut().first_token == 500
@@ -112,8 +129,8 @@ def test_keep_subtracts_only_the_merged_part() -> None:
 
 @pytest.mark.parametrize("receipt", EVERY_RECEIPT)
 def test_learner_that_missed_a_version_still_learns_of_its_merge(receipt: str) -> None:
-    learner, cut = after_a_cut(receipt=receipt)
-    news = FragmentNews(0, 2, "2", merged_cut=cut.id.number, merged_in=1)
+    learner, pseudo_gradient = after_a_cut(receipt=receipt)
+    news = FragmentNews(0, 2, "2", merged_number=pseudo_gradient.id.number, merged_in=1)
     learner.hear(fragments=(news,))  # version 1 was lost
     learner(ev.Fetched(0, 2))
     learner.boundary()
@@ -124,7 +141,7 @@ def test_learner_that_missed_a_version_still_learns_of_its_merge(receipt: str) -
 
 
 def without_a_cut(**settings: Any) -> HandLearner:
-    """A learner with four steps and no cut that gets a version without its work."""
+    """A learner with four steps and no pseudo-gradient that gets a version without its work."""
     learner = HandLearner(**settings)
     learner.steps(4)
     learner.publish(0, 1)
@@ -137,8 +154,8 @@ def test_carry_keeps_unmerged_work_on_the_new_version(receipt: str) -> None:
     assert (install(learner).rule, install(learner).scale) == ("keep", 0)
     learner.boundary()
     assert learner.fates() == {"open": 500}
-    cut = learner.cut()
-    assert (cut.base, cut.steps, cut.tokens) == (1, 6, 600)
+    pseudo_gradient = learner.cut()
+    assert (pseudo_gradient.base, pseudo_gradient.steps, pseudo_gradient.tokens) == (1, 6, 600)
 
 
 @pytest.mark.parametrize("receipt", EVERY_RECEIPT)
@@ -149,37 +166,37 @@ def test_drop_removes_unmerged_work(receipt: str) -> None:
     assert learner.fates() == {"unmerged": 500}
 
 
-def test_with_carry_a_late_cut_stays_in_flight_until_it_is_merged() -> None:
-    learner, cut = after_a_cut(unmerged="carry")
+def test_with_carry_a_late_pseudo_gradient_stays_in_flight_until_it_is_merged() -> None:
+    learner, pseudo_gradient = after_a_cut(unmerged="carry")
     learner.publish(0, 1)
     learner.boundary()
     assert learner.fates() == {"in_flight": 500, "open": 300}
-    learner.publish(0, 2, cut)  # the next round has used it
-    assert install(learner).merged_cut == cut.id.number
+    learner.publish(0, 2, pseudo_gradient)  # the next round has used it
+    assert install(learner).merged_number == pseudo_gradient.id.number
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 400}
 
 
-def test_with_drop_a_late_cut_can_still_be_merged() -> None:
-    learner, cut = after_a_cut(unmerged="drop")
+def test_with_drop_a_late_pseudo_gradient_can_still_be_merged() -> None:
+    learner, pseudo_gradient = after_a_cut(unmerged="drop")
     learner.publish(0, 1)
     learner.boundary()
     assert learner.fates() == {"in_flight": 500, "unmerged": 300}
     learner.steps(2)
-    learner.publish(0, 2, cut)
+    learner.publish(0, 2, pseudo_gradient)
     assert install(learner).scale == 0, "its difference is no longer in the parameters"
     learner.boundary()
     assert learner.fates() == {"merged": 500, "unmerged": 300, "open": 300}
 
 
 @pytest.mark.parametrize(("unmerged", "fate"), [("carry", "open"), ("drop", "late")])
-def test_work_of_a_refused_cut_is_open_again_or_lost(unmerged: str, fate: str) -> None:
-    learner, cut = after_a_cut(unmerged=unmerged)
+def test_work_of_a_refused_pseudo_gradient_is_open_again_or_lost(unmerged: str, fate: str) -> None:
+    learner, pseudo_gradient = after_a_cut(unmerged=unmerged)
     learner.publish(0, 1)
     learner.boundary()
-    effects = learner.drop(cut, "late")
+    effects = learner.drop(pseudo_gradient, "late")
     assert "the syncer says late" in of(effects, fx.Note)[0].reason.sentence
-    assert [forget.cut for forget in of(effects, fx.Forget)] == [cut.id]
+    assert [forget.pseudo_gradient for forget in of(effects, fx.Forget)] == [pseudo_gradient.id]
     expected = {"open": 800} if unmerged == "carry" else {"unmerged": 300, fate: 500}
     assert learner.fates() == expected
 
@@ -200,8 +217,8 @@ def test_with_drop_a_called_cut_comes_before_the_install() -> None:
 
 
 def test_refused_work_of_more_than_2_h_steps_is_too_old() -> None:
-    learner, cut = after_a_cut(H=4)
-    learner.drop(cut, "stale")
+    learner, pseudo_gradient = after_a_cut(H=4)
+    learner.drop(pseudo_gradient, "stale")
     learner.steps(2)
     assert learner.core.state.steps == 9 > 2 * 4
     learner.publish(0, 1)
@@ -211,10 +228,12 @@ def test_refused_work_of_more_than_2_h_steps_is_too_old() -> None:
 
 
 def test_a_learner_that_is_back_after_the_others_says_how_much_is_lost_and_why() -> None:
-    learner, cut = after_a_cut(H=4, receipt="overwrite")
+    learner, pseudo_gradient = after_a_cut(H=4, receipt="overwrite")
     learner.steps(20)
-    learner.drop(cut, "stale")
-    assert not of(learner.out, fx.Note), "its work is still there, and may be in the next cut"
+    learner.drop(pseudo_gradient, "stale")
+    assert not of(learner.out, fx.Note), (
+        "its work is still there, and may be in the next pseudo-gradient"
+    )
     learner.publish(0, 7)
     learner.boundary()
     (note,) = of(learner.out, fx.Note)
@@ -225,14 +244,14 @@ def test_a_learner_that_is_back_after_the_others_says_how_much_is_lost_and_why()
     learner.publish(0, 8, learner.cut())
     learner.steps(11)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    sent = new_cut(learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0))
     (over,) = of(learner(ev.Uploaded(sent.id)), fx.Over)
     assert str(over.reason) == "the loop is over; 28% of its training was merged or sent"
 
 
 def test_refused_work_of_2_h_steps_is_kept() -> None:
-    learner, cut = after_a_cut(H=4)
-    learner.drop(cut, "stale")
+    learner, pseudo_gradient = after_a_cut(H=4)
+    learner.drop(pseudo_gradient, "stale")
     learner.steps(1)
     learner.publish(0, 1)
     assert install(learner).rule == "keep"
@@ -246,8 +265,8 @@ def test_long_work_is_kept_until_it_was_sent_once() -> None:
     learner.publish(0, 3)
     learner.boundary()
     assert learner.fates() == {"open": 1300}
-    cut = learner.cut()
-    assert (cut.base, cut.steps) == (3, 14)
+    pseudo_gradient = learner.cut()
+    assert (pseudo_gradient.base, pseudo_gradient.steps) == (3, 14)
 
 
 def test_long_work_on_a_very_old_base_is_too_old_at_once() -> None:
@@ -258,24 +277,26 @@ def test_long_work_on_a_very_old_base_is_too_old_at_once() -> None:
     assert learner.fates() == {"too_old": 1300}
 
 
-def test_long_work_is_kept_while_a_cut_of_it_may_be_merged() -> None:
-    learner, cut = after_a_cut(H=4)
+def test_long_work_is_kept_while_a_pseudo_gradient_of_it_may_be_merged() -> None:
+    learner, pseudo_gradient = after_a_cut(H=4)
     learner.steps(4)
     learner.publish(0, 1)
-    assert install(learner).rule == "keep", "the next round may still use the cut"
+    assert install(learner).rule == "keep", "the next round may still use the pseudo-gradient"
     learner.boundary()
     newer = learner.cut()
-    assert newer.first_token == cut.first_token, "a newer cut has the older one's work too"
-    learner.drop(cut, "replaced")
+    assert newer.first_token == pseudo_gradient.first_token, (
+        "a newer pseudo-gradient has the older one's work too"
+    )
+    learner.drop(pseudo_gradient, "replaced")
     learner.publish(0, 2, newer)
     learner.boundary()
     assert learner.fates() == {"merged": newer.tokens, "open": 100}
 
 
-# ---------------------------------------------------------------- two cuts in flight
+# ---------------------------------------------------------------- two pseudo-gradients in flight
 
 
-def test_merged_cut_that_includes_an_older_one_counts_once() -> None:
+def test_merged_pseudo_gradient_that_includes_an_older_one_counts_once() -> None:
     learner, first = after_a_cut()
     learner.publish(0, 1)
     learner.boundary()
@@ -287,13 +308,13 @@ def test_merged_cut_that_includes_an_older_one_counts_once() -> None:
     assert learner.fates() == {"merged": 900, "open": 100}
 
 
-def test_older_cut_is_merged_while_a_newer_one_is_in_flight() -> None:
+def test_older_pseudo_gradient_is_merged_while_a_newer_one_is_in_flight() -> None:
     learner, first = after_a_cut()
     learner.publish(0, 1)
     learner.boundary()
     second = learner.cut()
     learner.publish(0, 2, first)
-    assert install(learner).merged_cut == first.id.number
+    assert install(learner).merged_number == first.id.number
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 500}
     learner.drop(second, "counted")
@@ -303,15 +324,15 @@ def test_older_cut_is_merged_while_a_newer_one_is_in_flight() -> None:
 
 @pytest.mark.parametrize("order", ["fate first", "version first"])
 def test_news_of_a_merge_and_a_drop_can_arrive_in_any_order(order: str) -> None:
-    learner, cut = after_a_cut()
+    learner, pseudo_gradient = after_a_cut()
     if order == "version first":
-        learner.announce(0, 1, cut)
-        assert not of(learner.drop(cut, "counted"), fx.Forget), (
+        learner.announce(0, 1, pseudo_gradient)
+        assert not of(learner.drop(pseudo_gradient, "counted"), fx.Forget), (
             "the version will say that it was merged"
         )
     else:
-        learner.publish(0, 1, cut)
-        learner.drop(cut, "counted")
+        learner.publish(0, 1, pseudo_gradient)
+        learner.drop(pseudo_gradient, "counted")
     for fetch in of(learner.out, fx.Fetch):
         learner(ev.Fetched(fetch.fragment, fetch.version))
     if order == "version first":
@@ -320,18 +341,18 @@ def test_news_of_a_merge_and_a_drop_can_arrive_in_any_order(order: str) -> None:
     assert learner.fates() == {"merged": 500, "open": 300}
 
 
-def test_cut_waits_until_a_version_with_own_work_is_installed() -> None:
-    learner, cut = after_a_cut()
-    learner.announce(0, 1, cut)
+def test_pseudo_gradient_waits_until_a_version_with_own_work_is_installed() -> None:
+    learner, pseudo_gradient = after_a_cut()
+    learner.announce(0, 1, pseudo_gradient)
     learner.call()
     assert not learner.cuts, "its difference would include the work merged in version 1"
     learner(ev.Fetched(0, 1))
     assert sorted(learner.installs) == sorted(learner.cuts) == [0]
-    sent = new_cut(learner.boundary())
+    sent = new_pseudo_gradient(learner.boundary())
     assert (sent.base, sent.first_token) == (1, 500)
 
 
-def test_cut_waits_if_its_base_is_too_old() -> None:
+def test_pseudo_gradient_waits_if_its_base_is_too_old() -> None:
     learner = HandLearner(max_staleness=1)
     learner.steps(4)
     learner.announce(0, 2)
@@ -358,7 +379,7 @@ def test_cuts_and_installs_per_boundary_are_limited() -> None:
         learner.boundary()
         steps += 1
         for transfer in list(learner.core.state.transfers):
-            id = CutId("a", 1, transfer.number)
+            id = PseudoGradientId("a", 1, transfer.number)
             learner(ev.Uploaded(id))
         installed += len(learner.installs)
         assert len(learner.installs) <= 2 >= len(learner.cuts)
@@ -372,8 +393,8 @@ def test_joining_learner_installs_everything_at_once() -> None:
 
 
 def test_orders_stay_until_a_boundary_carries_them_out() -> None:
-    learner, cut = after_a_cut()
-    learner.publish(0, 1, cut)
+    learner, pseudo_gradient = after_a_cut()
+    learner.publish(0, 1, pseudo_gradient)
     learner.at_step += 1
     learner(ev.Boundary(learner.at_step, learner.at_step * 100, 1.0))
     assert learner.fates() == {"in_flight": 500, "open": 300}
@@ -394,14 +415,14 @@ def test_failed_upload_is_repeated_after_doubling_pauses() -> None:
     learner = HandLearner(retry_s=1.0, beat_s=1000.0, silence_s=3000.0)
     learner.steps(4)
     learner.call()
-    sent = new_cut(learner.boundary())
+    sent = new_pseudo_gradient(learner.boundary())
     pauses = []
     for _ in range(8):
         learner(ev.UploadFailed(sent.id, "reset", final=False))
         pauses.append(learner.core.next_deadline_s() - learner.now_s)
         learner.now_s = learner.core.next_deadline_s()
         learner(ev.Tick())
-        assert [upload.cut for upload in of(learner.out, fx.Upload)] == [sent]
+        assert [upload.pseudo_gradient for upload in of(learner.out, fx.Upload)] == [sent]
     assert pauses == [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0]
     assert learner.fates() == {"in_flight": 500}
 
@@ -410,7 +431,7 @@ def test_upload_refused_for_good_is_not_repeated() -> None:
     learner = HandLearner()
     learner.steps(4)
     learner.call()
-    sent = new_cut(learner.boundary())
+    sent = new_pseudo_gradient(learner.boundary())
     learner(ev.UploadFailed(sent.id, "409 stale", final=True))
     assert learner.core.state.transfers == []
     assert learner.fates() == {"open": 500}
@@ -420,17 +441,19 @@ def test_upload_refused_after_its_merge_still_counts_as_merged() -> None:
     learner = HandLearner()
     learner.steps(4)
     learner.call()
-    sent = new_cut(learner.boundary())
+    sent = new_pseudo_gradient(learner.boundary())
     learner.publish(0, 1, sent)
     learner(ev.UploadFailed(sent.id, "410 closed", final=True))
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 100}
 
 
-def test_lost_cut_is_uploaded_again_on_request() -> None:
-    learner, cut = after_a_cut()
-    wanted = (Fate(cut.id.number, 0, WANTED, ""),)
-    assert [upload.cut for upload in of(learner.hear(fates=wanted), fx.Upload)] == [cut]
+def test_lost_pseudo_gradient_is_uploaded_again_on_request() -> None:
+    learner, pseudo_gradient = after_a_cut()
+    wanted = (Fate(pseudo_gradient.id.number, 0, WANTED, ""),)
+    assert [upload.pseudo_gradient for upload in of(learner.hear(fates=wanted), fx.Upload)] == [
+        pseudo_gradient
+    ]
     assert not of(learner.hear(fates=wanted), fx.Upload), "it is uploaded only once"
 
 
@@ -505,11 +528,11 @@ def test_fetched_version_may_be_newer_than_requested() -> None:
 
 
 def test_new_life_drops_old_work_and_installs_everything_again() -> None:
-    learner, cut = after_a_cut()
+    learner, pseudo_gradient = after_a_cut()
     learner.hear(incarnation=5)
     assert learner.core.state.tokens == 0
     assert learner.core.state.holdings[0].base == -1
-    assert cut.id in [forget.cut for forget in of(learner.out, fx.Forget)]
+    assert pseudo_gradient.id in [forget.pseudo_gradient for forget in of(learner.out, fx.Forget)]
     learner.publish(0, 3)
     assert install(learner).rule == "set"
     learner.steps(2)
@@ -518,7 +541,7 @@ def test_new_life_drops_old_work_and_installs_everything_again() -> None:
 
 def test_reconnected_learner_keeps_its_work() -> None:
     learner, _ = after_a_cut()
-    learner(ev.LinkDown("cut"))
+    learner(ev.LinkDown("pseudo_gradient"))
     learner(ev.LinkUp())
     (standing,) = standings_in(learner.out)
     assert standing.incarnation == 1
@@ -544,7 +567,7 @@ def test_leaving_learner_sends_its_last_work_first() -> None:
     learner = HandLearner()
     learner.steps(3)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    sent = new_cut(learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0))
     assert (sent.call, sent.steps) == (0, 3)
     assert not leaves(learner.out)
     learner(ev.Uploaded(sent.id))
@@ -557,51 +580,53 @@ def test_cut_ordered_before_leaving_is_the_last_one() -> None:
     learner.steps(3)
     learner.call()
     learner(ev.LeaveAsked("the loop is over", math.inf))
-    sent = new_cut(learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0))
     assert not of(learner.out, fx.CutOrder)
     learner(ev.Uploaded(sent.id))
     assert leaves(learner.out)
 
 
-def test_last_cut_waits_until_the_previous_one_is_merged() -> None:
-    learner, cut = after_a_cut()
-    learner(ev.Uploaded(cut.id))
+def test_last_pseudo_gradient_waits_until_the_previous_one_is_merged() -> None:
+    learner, pseudo_gradient = after_a_cut()
+    learner(ev.Uploaded(pseudo_gradient.id))
     assert not of(learner(ev.LeaveAsked("the loop is over", 30.0)), fx.CutOrder)
-    learner.publish(0, 1, cut)
-    assert not of(learner.out, fx.CutOrder), "a cut before the install would be void"
+    learner.publish(0, 1, pseudo_gradient)
+    assert not of(learner.out, fx.CutOrder), "a pseudo-gradient before the install would be void"
     effects = learner.boundary(0)
-    sent = new_cut(effects + learner.boundary(0))
+    sent = new_pseudo_gradient(effects + learner.boundary(0))
     assert (sent.base, sent.first_token, sent.end_token) == (1, 500, 700)
     assert not leaves(learner.out)
     assert leaves(learner(ev.Uploaded(sent.id)))
 
 
-def test_last_cut_is_repeated_if_the_previous_one_was_merged_meanwhile() -> None:
+def test_last_pseudo_gradient_is_repeated_if_the_previous_one_was_merged_meanwhile() -> None:
     learner, first = after_a_cut()
     learner(ev.Uploaded(first.id))
     learner.call()
-    last = new_cut(learner.boundary())
+    last = new_pseudo_gradient(learner.boundary())
     learner(ev.LeaveAsked("the loop is over", 30.0))
     learner.announce(0, 1, first)
     (fetch,) = of(learner.drop(last, "counted"), fx.Fetch)
     learner(ev.Fetched(0, fetch.version))
     effects = learner.boundary(0)
-    sent = new_cut(effects + learner.boundary(0))
+    sent = new_pseudo_gradient(effects + learner.boundary(0))
     assert (sent.first_token, sent.end_token) == (first.end_token, last.end_token)
     assert leaves(learner(ev.Uploaded(sent.id)))
 
 
 def leaving_after_a_late_cut() -> tuple[HandLearner, Any, Any]:
-    """A learner whose first cut has missed version 1, and which is uploading its last cut."""
+    """A learner whose first pseudo-gradient has missed version 1, and which is uploading its last
+    pseudo-gradient.
+    """
     learner, first = after_a_cut()
     learner.publish(0, 1)
     learner.boundary(0)
     learner(ev.LeaveAsked("the loop is over", 30.0))
-    sent = new_cut(learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0))
     return learner, first, sent
 
 
-def test_last_cut_includes_a_previous_one_that_was_not_merged() -> None:
+def test_last_pseudo_gradient_includes_a_previous_one_that_was_not_merged() -> None:
     learner, first, last = leaving_after_a_late_cut()
     assert (last.first_token, last.end_token) == (0, 700)
     assert not leaves(learner(ev.Uploaded(last.id))), "the first may be merging"
@@ -609,33 +634,35 @@ def test_last_cut_includes_a_previous_one_that_was_not_merged() -> None:
 
 
 @pytest.mark.parametrize("how", ["the upload is refused", "it arrives during the merge"])
-def test_last_steps_are_sent_again_if_a_late_cut_wins_the_race(how: str) -> None:
+def test_last_steps_are_sent_again_if_a_late_pseudo_gradient_wins_the_race(how: str) -> None:
     learner, first, last = leaving_after_a_late_cut()
     if how == "the upload is refused":
         learner(ev.UploadFailed(last.id, "version 2 has some of its work", True, "counted"))
         learner.boundary(0)  # it hasn't heard of version 2, so it tries once more
-        (last,) = [cut for cut in learner.last.sending if cut != last]
+        (last,) = [
+            pseudo_gradient for pseudo_gradient in learner.last.sending if pseudo_gradient != last
+        ]
     else:
         learner(ev.Uploaded(last.id))
     assert learner.core.state.phase == "leaving"
     learner.announce(0, 2, first)
     (fetch,) = of(learner.drop(last, "counted"), fx.Fetch)
     learner(ev.Fetched(0, fetch.version))
-    sent = new_cut(learner.boundary(0) + learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0) + learner.boundary(0))
     assert (sent.base, sent.first_token, sent.end_token) == (2, 500, 700)
     assert leaves(learner(ev.Uploaded(sent.id)))
 
 
-def test_last_cut_waits_at_most_half_of_the_time_to_leave() -> None:
-    learner, cut = after_a_cut()
-    learner(ev.Uploaded(cut.id))
+def test_last_pseudo_gradient_waits_at_most_half_of_the_time_to_leave() -> None:
+    learner, pseudo_gradient = after_a_cut()
+    learner(ev.Uploaded(pseudo_gradient.id))
     learner(ev.LeaveAsked("the loop is over", 30.0))
     learner.now_s += 14.9
     assert not of(learner(ev.Tick()), fx.CutOrder)
     learner.now_s += 0.1
     assert learner.core.next_deadline_s() <= learner.now_s
     learner(ev.Tick())
-    sent = new_cut(learner.boundary(0))
+    sent = new_pseudo_gradient(learner.boundary(0))
     assert (sent.first_token, sent.end_token) == (0, 700)
 
 

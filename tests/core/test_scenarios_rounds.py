@@ -1,4 +1,5 @@
-"""Rounds: when a fragment is called, when its round closes, and what happens to late cuts.
+"""Rounds: when a fragment is called, when its round closes, and what happens to late
+pseudo-gradients.
 
 `README.md` lists the tests of each rule.
 """
@@ -11,7 +12,7 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.syncer.state import INITIAL
 from atoll.core.syncer.status import doing
 from atoll.simulator.network import Link
@@ -103,7 +104,7 @@ def test_step_numbers_of_learners_are_independent() -> None:
     assert calls_in(effects) == {0: {"a", "b"}}
     syncer.arrive("a")
     syncer.arrive("b")
-    assert {p.cut.id.learner: p.weight for p in syncer.merge_order().contributions} == {
+    assert {p.pseudo_gradient.id.learner: p.weight for p in syncer.merge_order().terms} == {
         "a": 4 * 100 * 100,
         "b": 3 * 100 * 100 + 100 * 100,
     }, "the new learner's weight comes from its own steps"
@@ -167,7 +168,7 @@ def test_rounds_merge_nearly_all_learners(eight: Run) -> None:
 # ---------------------------------------------------------------- the end of a round
 
 
-def test_round_is_merged_at_once_when_all_cuts_have_arrived() -> None:
+def test_round_is_merged_at_once_when_all_pseudo_gradients_have_arrived() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     syncer.arrive("a")
@@ -238,10 +239,10 @@ def test_round_below_k_is_abandoned_at_its_deadline() -> None:
     assert codes(effects, fx.Note) == ["abandoned"]
     assert not of(effects, fx.Merge)
     assert syncer.fragment().version == 0
-    assert not of(effects, fx.Discard), "the cuts are kept"
+    assert not of(effects, fx.Discard), "the pseudo-gradients are kept"
 
 
-def test_cut_of_an_abandoned_round_can_be_used_in_the_next() -> None:
+def test_pseudo_gradient_of_an_abandoned_round_can_be_used_in_the_next() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     early = syncer.arrive("a")
@@ -249,11 +250,11 @@ def test_cut_of_an_abandoned_round_can_be_used_in_the_next() -> None:
     syncer.steps(4)
     assert syncer.fragment().round is not None
     syncer.arrive("b")
-    assert not of(syncer.out, fx.Merge), "an older cut doesn't count for the quorum"
+    assert not of(syncer.out, fx.Merge), "an older pseudo-gradient doesn't count for the quorum"
     newer = syncer.arrive("a")
-    assert [part.cut.id for part in syncer.merge_order().contributions] == [
+    assert [part.pseudo_gradient.id for part in syncer.merge_order().terms] == [
         newer.id,
-        CutId("b", 2, 2),
+        PseudoGradientId("b", 2, 2),
     ]
     assert fates_in(syncer.out) in ([(early.id.number, "replaced")], [])
 
@@ -332,7 +333,9 @@ def test_rounds_stop_waiting_for_a_learner_that_never_sends() -> None:
     syncer = HandSyncer("a", "silent")
 
     def awaited(*senders: str) -> set[str]:
-        """Run a round in which `senders` send a cut. Returns the learners that it waited for."""
+        """Run a round in which `senders` send a pseudo-gradient. Returns the learners that it
+        waited for.
+        """
         syncer.steps(syncer.settings.H)
         round = syncer.fragment().round
         assert round is not None
@@ -359,7 +362,7 @@ def test_round_waits_again_for_a_learner_that_is_no_longer_busy() -> None:
     assert set(round.missing) == {"a", "b"}
 
 
-def test_cut_of_a_busy_learner_is_merged() -> None:
+def test_pseudo_gradient_of_a_busy_learner_is_merged() -> None:
     syncer = HandSyncer("a", "b", "c")
     syncer.steps(4)
     syncer.beat("b", busy="evaluation")
@@ -414,10 +417,10 @@ def test_growing_h_is_long_enough_for_slow_transfers() -> None:
     assert merged > 0.5, "most of the work must be merged, not overwritten"
 
 
-# ---------------------------------------------------------------- late cuts
+# ---------------------------------------------------------------- late pseudo-gradients
 
 
-def test_late_cut_waits_for_the_next_round() -> None:
+def test_late_pseudo_gradient_waits_for_the_next_round() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     late = syncer.cut("b")
@@ -431,10 +434,12 @@ def test_late_cut_waits_for_the_next_round() -> None:
     syncer.beat("b", busy="compiling")
     syncer.arrive("a")
     order = syncer.merge_order()
-    assert [part.cut.id for part in order.contributions if part.cut.id.learner == "b"] == [late.id]
+    assert [
+        part.pseudo_gradient.id for part in order.terms if part.pseudo_gradient.id.learner == "b"
+    ] == [late.id]
 
 
-def test_late_cut_only_counts_for_the_quorum_at_the_deadline() -> None:
+def test_late_pseudo_gradient_only_counts_for_the_quorum_at_the_deadline() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     late = syncer.cut("b")
@@ -448,7 +453,7 @@ def test_late_cut_only_counts_for_the_quorum_at_the_deadline() -> None:
     assert syncer.merged_names() == ["a", "b"]
 
 
-def test_newer_cut_replaces_a_late_one() -> None:
+def test_newer_pseudo_gradient_replaces_a_late_one() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     late = syncer.cut("b")
@@ -460,7 +465,7 @@ def test_newer_cut_replaces_a_late_one() -> None:
     newer = syncer.arrive("b")
     syncer.arrive("a")
     assert syncer.merged_names() == ["a", "b"]
-    assert [p.cut for p in syncer.merge_order().contributions][1] == newer
+    assert [p.pseudo_gradient for p in syncer.merge_order().terms][1] == newer
     assert fates_in(syncer.out) in (
         [],
         [(late.id.number, "replaced")],
@@ -469,7 +474,7 @@ def test_newer_cut_replaces_a_late_one() -> None:
     assert syncer.core.state.tally.dropped == {"replaced": 1}
 
 
-def test_older_cut_that_arrives_later_is_dropped() -> None:
+def test_older_pseudo_gradient_that_arrives_later_is_dropped() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     older = syncer.cut("b")
@@ -483,7 +488,7 @@ def test_older_cut_that_arrives_later_is_dropped() -> None:
     assert fates_in(syncer.out) == [(older.id.number, "replaced")]
 
 
-def test_older_cut_is_discarded_after_its_round_was_abandoned() -> None:
+def test_older_pseudo_gradient_is_discarded_after_its_round_was_abandoned() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     older = syncer.cut("a")
@@ -492,11 +497,11 @@ def test_older_cut_is_discarded_after_its_round_was_abandoned() -> None:
     syncer(ev.Arrived(older))
     effects = syncer.close()
     assert syncer.fragment().fallback == {"a": newer}
-    assert [d.cut for d in of(effects, fx.Discard)] == [older.id]
+    assert [d.pseudo_gradient for d in of(effects, fx.Discard)] == [older.id]
     assert fates_in(effects) == [(older.id.number, "replaced")]
 
 
-def test_last_cut_of_a_leaving_learner_replaces_its_earlier_one() -> None:
+def test_last_pseudo_gradient_of_a_leaving_learner_replaces_its_earlier_one() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     answer = syncer.arrive("b")
@@ -504,12 +509,12 @@ def test_last_cut_of_a_leaving_learner_replaces_its_earlier_one() -> None:
     last = syncer.arrive("b", call=0)
     syncer.say("b", leaving="the loop is over")
     syncer.arrive("a")
-    assert [part.cut for part in syncer.merge_order().contributions][1] == last
+    assert [part.pseudo_gradient for part in syncer.merge_order().terms][1] == last
     assert syncer.core.state.tally.dropped == {"replaced": 1}
     assert answer.id.number < last.id.number
 
 
-def test_version_is_announced_with_the_cuts_that_it_voids() -> None:
+def test_version_is_announced_with_the_pseudo_gradients_that_it_voids() -> None:
     """Otherwise a leaving learner would send its work again, based on the old version."""
     syncer = HandSyncer("a", "b", H=4)
     syncer.steps(4)
@@ -518,7 +523,7 @@ def test_version_is_announced_with_the_cuts_that_it_voids() -> None:
     syncer.steps(1)
     void = syncer.arrive("b", call=0)
     (news,) = [news for news in news_in(syncer.merge()) if news.fates]
-    assert [fate.cut for fate in news.fates] == [void.id.number]
+    assert [fate.pseudo_gradient for fate in news.fates] == [void.id.number]
     assert [fragment.version for fragment in news.fragments] == [1]
 
 
@@ -584,7 +589,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
 
 
 @pytest.mark.slow
-def test_learner_with_a_slow_link_sends_longer_cuts() -> None:
+def test_learner_with_a_slow_link_sends_longer_pseudo_gradients() -> None:
     slow = Link(0.01, bulk_s=6.0)
     run = sail([1.0, 1.0], P=8, H=16)
     run["b"].island = replace(run["b"].island, link=slow)
@@ -600,7 +605,7 @@ def test_learner_with_a_slow_link_sends_longer_cuts() -> None:
         "two of the three that are called in seven seconds"
     )
     steps = [each.steps["b"] for each in with_b]
-    assert sum(steps) / len(steps) > 1.5 * 16, "its cuts have more steps"
+    assert sum(steps) / len(steps) > 1.5 * 16, "its pseudo-gradients have more steps"
     assert run.fates("b")["merged"] > 0.75, "so most of its work is merged"
     assert run.fates("a")["merged"] > 0.93, "and the other learner isn't slowed"
 
@@ -626,8 +631,8 @@ def test_learner_queues_two_uploads_with_most_unsent_work_first() -> None:
     assert not learner.cuts, "two are being uploaded"
     learner.call(3)
     learner.call(0)
-    learner(ev.Uploaded(CutId("a", 1, learner.core.state.transfers[0].number)))
-    assert list(learner.cuts) == [0], "it has no cut of fragment 0 yet"
+    learner(ev.Uploaded(PseudoGradientId("a", 1, learner.core.state.transfers[0].number)))
+    assert list(learner.cuts) == [0], "it has no pseudo-gradient of fragment 0 yet"
 
 
 @pytest.mark.slow
@@ -642,18 +647,18 @@ def test_all_fragments_are_merged_equally_often_over_a_slow_link(bulk_s: float) 
     assert min(times) > 0.7 * max(times), times
 
 
-# ---------------------------------------------------------------- which cuts are merged
+# ---------------------------------------------------------------- which pseudo-gradients are merged
 
 
 def deliver(syncer: HandSyncer, name: str = "b", defect: str = "", **changes: object) -> list[str]:
-    """A cut arrives. Returns the reason code if it is dropped."""
-    cut = replace(syncer.cut(name), **changes)
-    syncer(ev.Arrived(cut, defect))
-    return [code for number, code in fates_in(syncer.out) if number == cut.id.number]
+    """A pseudo-gradient arrives. Returns the reason code if it is dropped."""
+    pseudo_gradient = replace(syncer.cut(name), **changes)
+    syncer(ev.Arrived(pseudo_gradient, defect))
+    return [code for number, code in fates_in(syncer.out) if number == pseudo_gradient.id.number]
 
 
 @pytest.mark.parametrize("defect", ["non_finite", "layout", "size", "checksum"])
-def test_invalid_cut_is_dropped_counted_and_reported(defect: str) -> None:
+def test_invalid_pseudo_gradient_is_dropped_counted_and_reported(defect: str) -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     assert deliver(syncer, defect=defect) == [defect]
@@ -683,7 +688,7 @@ def test_merged_work_is_not_merged_again_with_an_old_base() -> None:
     assert syncer.core.state.tally.dropped == {"counted": 1}
 
 
-def test_late_contribution_is_not_scaled_down() -> None:
+def test_late_pseudo_gradient_is_not_scaled_down() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     held = syncer.cut("b")
@@ -694,7 +699,7 @@ def test_late_contribution_is_not_scaled_down() -> None:
     syncer.steps(4)
     syncer.beat("b", busy="saving")
     syncer.arrive("a")
-    parts = {part.cut.id.learner: part for part in syncer.merge_order().contributions}
+    parts = {part.pseudo_gradient.id.learner: part for part in syncer.merge_order().terms}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, 1.0)
 
 
@@ -705,7 +710,7 @@ def test_work_of_more_than_h_steps_counts_as_h_steps(unmerged: str, scale: float
     syncer.steps(4)
     syncer.arrive("b", first_token=0, steps=8)
     syncer.arrive("a")
-    parts = {part.cut.id.learner: part for part in syncer.merge_order().contributions}
+    parts = {part.pseudo_gradient.id.learner: part for part in syncer.merge_order().terms}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, scale)
     assert parts["a"].weight == parts["b"].weight == 400 * 100
 
@@ -717,18 +722,18 @@ def test_merge_without_a_live_learner_is_scaled_down(unmerged: str, scale: float
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.close()
-    assert [part.scale for part in syncer.merge_order().contributions] == [scale, scale]
+    assert [part.scale for part in syncer.merge_order().terms] == [scale, scale]
 
 
-def test_merge_lists_its_cuts_by_learner_name() -> None:
+def test_merge_lists_its_pseudo_gradients_by_learner_name() -> None:
     syncer = HandSyncer("c", "a", "b")
     order = syncer.round("b", "c", "a")
-    assert [part.cut.id.learner for part in order.contributions] == ["a", "b", "c"]
-    assert order.merged_tokens == 3 * 400 == sum(p.cut.tokens for p in order.contributions)
-    assert [part.cut.end_token for part in order.contributions] == [400, 400, 400]
+    assert [part.pseudo_gradient.id.learner for part in order.terms] == ["a", "b", "c"]
+    assert order.merged_tokens == 3 * 400 == sum(p.pseudo_gradient.tokens for p in order.terms)
+    assert [part.pseudo_gradient.end_token for part in order.terms] == [400, 400, 400]
 
 
-def test_published_version_names_the_last_merged_cut_of_each_learner() -> None:
+def test_published_version_names_the_last_merged_pseudo_gradient_of_each_learner() -> None:
     syncer = HandSyncer("a", "b")
     syncer.round("a", "b")
     syncer.round("a")
@@ -787,23 +792,25 @@ def test_failed_merge_is_repeated_after_doubling_pauses() -> None:
     assert syncer.fragment().version == 1
 
 
-def test_merge_that_can_never_work_is_dropped_with_its_cuts() -> None:
+def test_merge_that_can_never_work_is_dropped_with_its_pseudo_gradients() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
-    cuts = [syncer.arrive(name) for name in "ab"]
+    pseudo_gradients = [syncer.arrive(name) for name in "ab"]
     syncer(ev.MergeFailed(0, 1, "not_finite", "inf in block 3", final=True))
     assert not of(syncer.out, fx.Merge)
-    assert fates_in(syncer.out) == [(cut.id.number, "not_finite") for cut in cuts]
+    assert fates_in(syncer.out) == [
+        (pseudo_gradient.id.number, "not_finite") for pseudo_gradient in pseudo_gradients
+    ]
     assert syncer.core.state.tally.dropped == {"not_finite": 2}
     assert syncer.fragment().at_rest and not syncer.fragment().fallback
 
 
-def test_cut_with_the_least_work_is_dropped_first_if_memory_is_full() -> None:
+def test_pseudo_gradient_with_the_least_work_is_dropped_first_if_memory_is_full() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(1, "b")
     syncer.steps(1)
-    for cut in [syncer.arrive(name) for name in "ab"]:
-        assert fates_in(syncer(ev.OutOfMemory())) == [(cut.id.number, "memory")]
+    for pseudo_gradient in [syncer.arrive(name) for name in "ab"]:
+        assert fates_in(syncer(ev.OutOfMemory())) == [(pseudo_gradient.id.number, "memory")]
     assert syncer(ev.OutOfMemory()) == []
 
 
@@ -851,17 +858,17 @@ def test_returning_learner_does_not_delay_a_round_with_a_quorum() -> None:
     assert "c" not in syncer.fragment().round.expected
 
 
-def test_huge_token_count_without_a_cut_does_not_change_the_scale() -> None:
+def test_huge_token_count_without_a_pseudo_gradient_does_not_change_the_scale() -> None:
     syncer = HandSyncer("a", "b", "c")
     syncer.steps(4)
     syncer.stepped("c", 5, 10**12)
     syncer.arrive("a")
     syncer.arrive("b")
     syncer.close()
-    assert [part.scale for part in syncer.merge_order().contributions] == [2 / 3, 2 / 3]
+    assert [part.scale for part in syncer.merge_order().terms] == [2 / 3, 2 / 3]
 
 
-def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() -> None:
+def test_late_pseudo_gradient_of_an_absent_learner_does_not_raise_participation_above_one() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(syncer.settings.H)
     late = syncer.cut("b")
@@ -869,7 +876,7 @@ def test_late_cut_of_an_absent_learner_does_not_raise_participation_above_one() 
     syncer.arrive("a")
     syncer.merge()
     syncer(ev.Arrived(late))
-    syncer.lose("b")  # announcing its cut brought it back
+    syncer.lose("b")  # announcing its pseudo-gradient brought it back
     syncer.steps(syncer.settings.H, "a")
     syncer.arrive("a")
     assert syncer.merged_names() == ["a", "b"]

@@ -86,7 +86,7 @@ def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
     assert training(run) == {"a", "c"} and not run.syncer.state.helpers, "guests never send it"
     run.world.learners["a"].kill()
     until_saved(run)
-    run.go(200.0)  # the simulator checks what every cut builds on
+    run.go(200.0)  # the simulator checks what every pseudo-gradient builds on
     assert "other_weights" in [code for _, code, _ in run.notes]
     assert run.syncer.state.roster.members["c"].merged_tokens
 

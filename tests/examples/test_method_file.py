@@ -60,11 +60,11 @@ def both_models(recipe: Any, settings: dict[str, Any], patch: pytest.MonkeyPatch
             super().cut(learner, fragment, number)
             file.sent[learner, number] = file.learners[learner].send(fragment)
 
-        def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
-            cuts = [each.cut.id for each in order.contributions]
+        def merge(self, order: Merge, pseudo_gradients: dict[str, bytes]) -> str:
+            cuts = [each.pseudo_gradient.id for each in order.terms]
             sent = [file.sent[cut.learner, cut.number] for cut in cuts]
             file.versions[order.fragment, order.version] = file.syncer.merge(order.fragment, sent)
-            return super().merge(order, contributions)
+            return super().merge(order, pseudo_gradients)
 
         def install(self, learner: str, order: InstallOrder) -> None:
             super().install(learner, order)

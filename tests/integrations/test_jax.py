@@ -53,7 +53,7 @@ def test_jax_learner_joins_sends_its_work_and_gets_the_final_model(
             assert on
         ((place, said),) = syncer.commits.items()
         sent = syncer.values_at(place)
-        trained = 0.5 * said["cut"]["steps"]
+        trained = 0.5 * said["pseudo_gradient"]["steps"]
         assert torch.allclose(sent, torch.full_like(sent, trained), atol=1e-4)
         syncer.end()
         learner.learner._processes.driver.wait_until_ended(LIMIT_S)

@@ -140,9 +140,9 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     assert not any(map(torch.equal, remembers.states[-1], merged))
     assert len(syncer.commits) == len(syncer.chains)
     for place, said in syncer.commits.items():
-        base = syncer.chains[said["cut"]["fragment"]].published.values
+        base = syncer.chains[said["pseudo_gradient"]["fragment"]].published.values
         handed_in = base + syncer.values_at(place)
-        assert torch.allclose(handed_in, remembers.states[-1][said["cut"]["fragment"]])
+        assert torch.allclose(handed_in, remembers.states[-1][said["pseudo_gradient"]["fragment"]])
 
 
 def train(syncer: ScriptedSyncer, folder: Path, after_step: Callable[..., None]) -> Any:

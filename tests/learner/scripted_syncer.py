@@ -166,15 +166,15 @@ class ScriptedSyncer:
             except (OSError, InvalidState):
                 pass
 
-    def newest(self, fragment: int, merged_cut: int = 0) -> FragmentNews:
-        """News of a fragment's newest version. `merged_cut`: the learner's cut that it contains."""
+    def newest(self, fragment: int, merged_number: int = 0) -> FragmentNews:
+        """News of a fragment's newest version. `merged_number`: the learner's work in it."""
         version = self.chains[fragment].published
-        merged_in = version.version if merged_cut else -1
-        return FragmentNews(fragment, version.version, version.digest, merged_cut, merged_in)
+        merged_in = version.version if merged_number else -1
+        return FragmentNews(fragment, version.version, version.digest, merged_number, merged_in)
 
-    def publish(self, fragment: int, merged_cut: int = 0) -> None:
+    def publish(self, fragment: int, merged_number: int = 0) -> None:
         """Announce a fragment's newest version."""
-        self.say(fragments=(self.newest(fragment, merged_cut),))
+        self.say(fragments=(self.newest(fragment, merged_number),))
 
     def end(self) -> None:
         """End the run."""

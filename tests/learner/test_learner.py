@@ -107,11 +107,11 @@ def call(syncer: ScriptedSyncer, fragment: int, number: int) -> None:
 
 def merge(syncer: ScriptedSyncer, place: str) -> None:
     """Publish the sum of base and difference, as if there was one learner."""
-    said = syncer.commits[place]["cut"]
+    said = syncer.commits[place]["pseudo_gradient"]
     fragment = said["fragment"]
     chain = syncer.chains[fragment]
     chain.move_to(chain.published.values + syncer.values_at(place), syncer.downlink)
-    syncer.publish(fragment, merged_cut=said["id"]["number"])
+    syncer.publish(fragment, merged_number=said["id"]["number"])
 
 
 # ---------------------------------------------------------------- joining
@@ -313,8 +313,12 @@ def test_called_fragment_is_cut_sent_merged_and_installed(
     train(model)
     steps_until(learner, lambda: learner._processes.driver.core.state.holdings[0].base == 1)
     assert torch.allclose(flats(model)[0], syncer.chains[0].published.values, atol=0.05)
-    cut = syncer.commits["contributions/ann.1.1/0"]["cut"]
-    assert cut["tokens"] if "tokens" in cut else cut["end_token"] - cut["first_token"] > 0
+    pseudo_gradient = syncer.commits["pseudo-gradients/ann.1.1/0"]["pseudo_gradient"]
+    assert (
+        pseudo_gradient["tokens"]
+        if "tokens" in pseudo_gradient
+        else pseudo_gradient["end_token"] - pseudo_gradient["first_token"] > 0
+    )
 
 
 def test_version_with_another_digest_than_announced_is_not_installed(
@@ -333,7 +337,7 @@ def test_version_with_another_digest_than_announced_is_not_installed(
     assert not is_installed()
 
 
-def test_refused_cut_is_logged_with_the_syncers_reason(
+def test_refused_pseudo_gradient_is_logged_with_the_syncers_reason(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
     syncer, model, learner = joined
@@ -344,7 +348,7 @@ def test_refused_cut_is_logged_with_the_syncers_reason(
     assert "ann.1.1 was not merged" in caplog.text
 
 
-def test_replaced_cut_causes_no_warning(
+def test_replaced_pseudo_gradient_causes_no_warning(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
     syncer, model, learner = joined
@@ -475,7 +479,7 @@ def test_normal_exit_sends_the_last_work(
         last = flats(model)
     for fragment in range(SETTINGS.P):
         (place,) = [p for p in syncer.commits if p.endswith(f"/{fragment}")]
-        assert syncer.commits[place]["cut"]["end_token"] == 30
+        assert syncer.commits[place]["pseudo_gradient"]["end_token"] == 30
         base = syncer.chains[fragment].published.values
         sent = syncer.values_at(place)
         assert torch.equal(sent, last[fragment] - base)

@@ -43,7 +43,7 @@ def test_step_returns_false_after_sigterm_and_the_last_work_is_sent(
         os.kill(os.getpid(), signal.SIGUSR1)
         train(model)
         assert not learner.step(tokens=10)
-    assert {said["cut"]["end_token"] for said in syncer.commits.values()} == {20}
+    assert {said["pseudo_gradient"]["end_token"] for said in syncer.commits.values()} == {20}
     left = syncer.heard[-1]
     assert left.leaving == "it received SIGUSR1"
     assert learner.why_over.startswith(left.leaving)
@@ -70,7 +70,7 @@ def press_ctrl_c(*_: object) -> None:
 
 def test_ctrl_c_in_a_loop_sends_its_last_work(syncer: ScriptedSyncer) -> None:
     after_ctrl_c(syncer, press_ctrl_c)
-    assert {said["cut"]["end_token"] for said in syncer.commits.values()} == {10}
+    assert {said["pseudo_gradient"]["end_token"] for said in syncer.commits.values()} == {10}
     left = syncer.heard[-1]
     assert left.leaving == "its loop raised KeyboardInterrupt"
 

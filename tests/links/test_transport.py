@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import torch
 
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.links import (
     BadCopyError,
     GivenUpError,
@@ -22,7 +22,7 @@ from atoll.links import (
 from atoll.links.bulk_connection import BulkConnection, RateLimit
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
-from atoll.links.transport import Parcel
+from atoll.links.transport import Upload
 from atoll.store.log.chain import Chain
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
@@ -36,8 +36,8 @@ SPECS = [TensorSpec("weight", (NUMEL - 99,), "vector"), TensorSpec("mean", (99,)
 LAYOUT = replace(Layout.from_specs(SPECS, 1), tile_numel=NUMEL // 2)
 TILES = LAYOUT.tiles[0]
 """Two for the weight, and one for the buffer."""
-CUT = Cut(CutId("ann", 3, 7), 0, 0, 0, 100, 4, 1, 4)
-PLACE = "contributions/ann.3.7/0"
+PSEUDO_GRADIENT = PseudoGradient(PseudoGradientId("ann", 3, 7), 0, 0, 0, 100, 4, 1, 4)
+PLACE = "pseudo-gradients/ann.3.7/0"
 
 
 def values(seed: int = 0) -> torch.Tensor:
@@ -83,14 +83,16 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
 
 
 def send(rig: Rig, again: bool = False, wanted: Callable[[], bool] = lambda: True) -> None:
-    rig.transport.upload(rig.own, Parcel(LAYOUT, 0, CUT, FILES.__getitem__), wanted, again)
+    rig.transport.upload(
+        rig.own, Upload(LAYOUT, 0, PSEUDO_GRADIENT, FILES.__getitem__), wanted, again
+    )
 
 
 def test_tiles_arrive_and_are_committed(rig: Rig) -> None:
     send(rig)
     assert rig.has_all() and len(rig.asked("PUT", 3)) == 3
     said = rig.syncer.commits[PLACE]
-    assert said["cut"]["id"] == {"learner": "ann", "incarnation": 3, "number": 7}
+    assert said["pseudo_gradient"]["id"] == {"learner": "ann", "incarnation": 3, "number": 7}
 
 
 def test_idle_threads_close_their_connections(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -253,8 +255,8 @@ def test_printed_endpoint_does_not_show_the_pass(
 
 
 def test_only_large_tiles_show_the_speed_of_a_link(rig: Rig) -> None:
-    parcel = Parcel(LAYOUT, 0, CUT, lambda tile: FILES[tile])
-    rig.transport.send_tiles(rig.own, parcel, [2])
+    upload = Upload(LAYOUT, 0, PSEUDO_GRADIENT, lambda tile: FILES[tile])
+    rig.transport.send_tiles(rig.own, upload, [2])
     assert rig.transport.up.meter.bytes_s == 0
-    rig.transport.send_tiles(rig.own, parcel, [0])
+    rig.transport.send_tiles(rig.own, upload, [0])
     assert rig.transport.up.meter.bytes_s > 0 == rig.transport.down.meter.bytes_s

@@ -1,5 +1,6 @@
 """A run whose result is known exactly: each step adds `STEP` to every weight, and the outer
-optimizer applies all work once. So a cut that is lost, or merged twice, shows in the model.
+optimizer applies all work once. So a pseudo-gradient that is lost, or merged twice, shows in the
+model.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.core.syncer import contributions
+from atoll.core.syncer import weights
 from atoll.merger.pool import MergerPool
 from atoll.protocol.invite import Invite
 from atoll.runs.parameters import from_store
@@ -77,7 +78,7 @@ class Counter:
 
 def interrupt_merge(number: int, strike: Callable[[MergerPool], None]) -> None:
     """In this process, call `strike` when only the first merger has written its part of a merge."""
-    contributions.MANY_ROUNDS = 1 << 30  # or the work of a long outage would be scaled down
+    weights.MANY_ROUNDS = 1 << 30  # or the work of a long outage would be scaled down
     merge, merges = MergerPool.merge, []
 
     def interrupted(pool: MergerPool, order: Any) -> Any:

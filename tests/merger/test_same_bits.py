@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from atoll.merger import pool
-from atoll.merger.orders import Ingredient, MergeOrder, UploadId
+from atoll.merger.orders import MergeOrder, UploadId, UploadTerm
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.chain import ALL, INCREMENT, Chain, Saved, extended, tile_digest, version_name
@@ -59,7 +59,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
             for number in numbers:
                 upload(number)
             found.append(mergers.measure(0, chain, numbers, None if version == 1 else version, 1.0))
-            parts = tuple(Ingredient(number, 0.5, 0.5, False) for number in numbers)
+            parts = tuple(UploadTerm(number, 0.5, 0.5, False) for number in numbers)
             name = version_name(0, version, 1, 0, INCREMENT)
             chain = extended(
                 chain, mergers.merge(MergeOrder(0, name, chain, parts, MergeSettings(rule)))

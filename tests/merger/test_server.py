@@ -94,12 +94,14 @@ def test_wrong_headers_and_paths_are_refused(client: Client) -> None:
 
 
 def test_tile_with_another_codec_or_no_header_is_refused(client: Client) -> None:
-    cut = client.cut(None, 0, 0, 0)
-    (good,) = files = client.files(cut, torch.ones(128))
+    pseudo_gradient = client.cut(None, 0, 0, 0)
+    (good,) = files = client.files(pseudo_gradient, torch.ones(128))
     for header in (b"TILEint4", b"TILEfp32", b"TILE\xff\xff\xff\xff", b"12345678"):
-        reply = client.http.put_tile(place(cut), 0, header + good[8:])
+        reply = client.http.put_tile(place(pseudo_gradient), 0, header + good[8:])
         assert (reply.status, reply.code) == (422, "malformed")
-    assert client.http.commit(place(cut), files, cut).plain["missing"] == [0]
+    assert client.http.commit(place(pseudo_gradient), files, pseudo_gradient).plain["missing"] == [
+        0
+    ]
 
 
 @pytest.mark.slow
@@ -180,12 +182,12 @@ def test_oldest_connection_of_a_guest_makes_room(
 def test_sender_that_stalls_is_closed_and_counted(
     service: SyncerService, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cut = client.cut(None, 0, 0, 0)
-    (file,) = client.files(cut, torch.ones(128))
+    pseudo_gradient = client.cut(None, 0, 0, 0)
+    (file,) = client.files(pseudo_gradient, torch.ones(128))
     before = service.counts.bytes_in
     with monkeypatch.context() as patch:
         patch.setattr(server, "STALL_S", 1.0)
-        with announce(client.port, f"PUT {LANE}{place(cut)}/0", len(file)) as slow:
+        with announce(client.port, f"PUT {LANE}{place(pseudo_gradient)}/0", len(file)) as slow:
             slow.sendall(file[:100])
             assert is_closed(slow)
     assert service.counts.bytes_in == before + 100
@@ -251,7 +253,9 @@ def test_limits_and_revocations_hold_across_merger_processes(
             each.call("ping").result()
         client = stack.enter_context(closing(begun(service.address.port, layout=layout)))
         guest = Client(client.port, "x", layout=layout, pass_=issue(SECRET, "x"))
-        path = f"{ROOT}/contributions/x.{stack.enter_context(closing(guest)).hello().incarnation}.1"
+        path = (
+            f"{ROOT}/pseudo-gradients/x.{stack.enter_context(closing(guest)).hello().incarnation}.1"
+        )
         guest.http.name, uploads = "x", service.driver.uploads
         first, second = (
             [p for p in range(8) if guest.http.lane_of(p, 0) == lane] for lane in (0, 1)

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.core import messages as msg
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.job import BatchSlice
 from atoll.core.messages import News, Standing
 from atoll.core.scaling import Scaling
@@ -20,7 +20,7 @@ from atoll.protocol.constants import LEARNER_FRAME_BYTES, PROTOCOL, check_protoc
 from atoll.protocol.frames import decode, encode
 from protocol.samples import of_class
 
-CUT = Cut(CutId("lab", 3, 17), 2, 1, 100, 900, 8, 4, 40)
+PSEUDO_GRADIENT = PseudoGradient(PseudoGradientId("lab", 3, 17), 2, 1, 100, 900, 8, 4, 40)
 ASKS = Standing("lab", "host:12", "abc", 1)
 STANDS = Standing(
     "lab",
@@ -36,8 +36,8 @@ STANDS = Standing(
     figures={"loss": 5.5, "rewards/mean": -1.0},
     busy="evaluation",
     troubles=("lossy",),
-    sending=(CUT,),
-    sent=(CUT, CUT),
+    sending=(PSEUDO_GRADIENT,),
+    sent=(PSEUDO_GRADIENT, PSEUDO_GRADIENT),
     ahead=2,
     lease=7,
     leaving="the loop is over",
@@ -166,9 +166,12 @@ def test_unknown_fields_are_ignored_and_missing_ones_get_defaults(message: Any) 
 
 
 def test_nested_fields_have_limits_too() -> None:
-    cut = json.loads(encode(STANDS))["sending"][0]
+    pseudo_gradient = json.loads(encode(STANDS))["sending"][0]
     for name, value in (("base", -1), ("steps", 1.0), ("id", "lab.3.17")):
-        assert refused(with_field(STANDS, "sending", [{**cut, name: value}])) == "malformed"
+        assert (
+            refused(with_field(STANDS, "sending", [{**pseudo_gradient, name: value}]))
+            == "malformed"
+        )
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from atoll.core.effects import Contribution, Merge
-from atoll.core.ids import Cut, CutId
+from atoll.core.effects import Merge, MergeTerm
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.core import LearnerCore
 from atoll.core.messages import Standing
 from atoll.core.reasons import Reason
@@ -20,7 +20,7 @@ from atoll.core.syncer.quorum import Round
 from atoll.protocol.records import RECORDS, RecordError, pack, unpack
 from protocol.samples import of_class
 
-CUT = Cut(CutId("lab", 3, 17), 2, 1, 100, 900, 8, 4, 40)
+PSEUDO_GRADIENT = PseudoGradient(PseudoGradientId("lab", 3, 17), 2, 1, 100, 900, 8, 4, 40)
 
 
 def sentences(record: object) -> bytes:
@@ -45,14 +45,16 @@ def test_every_record_decodes_to_the_same(kind: str) -> None:
 def test_state_with_a_round_and_infinities_decodes_to_the_same() -> None:
     state = SyncerCore(ProtocolSettings(P=3, H=6), RunSettings("run", "layout", 5)).snapshot()
     state.roster.heap = [(1.5, "lab"), (float("inf"), "edge")]
-    state.fragments[0].round = Round(3, 1.0, float("inf"), 0.5, 1.0, arrived={"lab": CUT})
-    part = Contribution(CUT, 0.1 + 0.2, 1 / 3)
+    state.fragments[0].round = Round(
+        3, 1.0, float("inf"), 0.5, 1.0, arrived={"lab": PSEUDO_GRADIENT}
+    )
+    part = MergeTerm(PSEUDO_GRADIENT, 0.1 + 0.2, 1 / 3)
     reason = Reason("all_in", "all in")
     state.fragments[1].merge = Merge(1, 2, 4, (part,), 800, reason)
     again = unpack(*pack(state))
     assert again == state
     assert type(again.roster.heap[0]) is tuple
-    assert again.fragments[1].merge.contributions[0].weight == 0.1 + 0.2
+    assert again.fragments[1].merge.terms[0].weight == 0.1 + 0.2
 
 
 def test_core_restored_from_a_record_has_the_same_state() -> None:

@@ -34,9 +34,9 @@ def merged_up_to(real_run: RealRun, learner: str) -> dict[int, int]:
     for tape in read_tapes(real_run.folder.tapes).tapes:
         for entry in tape.entries():
             for effect in entry.effects:
-                for part in effect.contributions if isinstance(effect, Merge) else ():
-                    if part.cut.id.learner == learner:
-                        end = max(found.get(effect.fragment, 0), part.cut.end_token)
+                for part in effect.terms if isinstance(effect, Merge) else ():
+                    if part.pseudo_gradient.id.learner == learner:
+                        end = max(found.get(effect.fragment, 0), part.pseudo_gradient.end_token)
                         found[effect.fragment] = end
     return found
 

@@ -52,8 +52,8 @@ class Witness:
         """The newest version of each fragment."""
         self.bit_sums: dict[tuple[int, int], int] = {}
         """By fragment and version."""
-        self.cuts: list[tuple[str, int, int]] = []
-        """The learner, incarnation and number of every merged cut."""
+        self.pseudo_gradients: list[tuple[str, int, int]] = []
+        """The learner, incarnation and number of every merged pseudo-gradient."""
         self.syncer_pid = self.epoch = self.epoch_of_last_merge = 0
 
     def catch_up(self) -> None:
@@ -83,7 +83,7 @@ class Witness:
 
     def lives_of(self, learner: str) -> set[int]:
         """The incarnations of a learner whose work has been merged."""
-        return {incarnation for name, incarnation, _ in self.cuts if name == learner}
+        return {incarnation for name, incarnation, _ in self.pseudo_gradients if name == learner}
 
     def _take(self, fact: dict[str, Any]) -> None:
         if fact["type"] == "layout":
@@ -106,11 +106,13 @@ class Witness:
             self.epoch_of_last_merge = epoch
         self._values[fragment], self.newest[fragment] = tiles, version
         self.bit_sums[fragment, version] = sum(map(bit_sum, tiles))
-        for contribution in merge["contributions"]:
-            id = contribution["cut"]["id"]
-            cut = (id["learner"], id["incarnation"], id["number"])
-            assert cut not in self.cuts, f"{cut} was merged twice"
-            self.cuts.append(cut)
+        for term in merge["terms"]:
+            id = term["pseudo_gradient"]["id"]
+            pseudo_gradient = (id["learner"], id["incarnation"], id["number"])
+            assert pseudo_gradient not in self.pseudo_gradients, (
+                f"{pseudo_gradient} was merged twice"
+            )
+            self.pseudo_gradients.append(pseudo_gradient)
 
     def _tiles(self, stored: dict[str, Any]) -> list[np.ndarray]:
         tiles = []

@@ -29,7 +29,7 @@ def test_a_body_waits_for_those_before_it_in_its_own_direction_only() -> None:
 
 
 def test_late_learner_gets_increments_unless_a_full_copy_is_smaller() -> None:
-    assert SIZES.contribution_bytes(1) == 20
+    assert SIZES.upload_bytes(1) == 20
     assert SIZES.news_bytes(0, -1, 5) == 100, "who holds nothing gets all"
     assert SIZES.news_bytes(0, 4, 5) == 30
     assert SIZES.news_bytes(0, 2, 5) == 90
@@ -45,6 +45,6 @@ def test_sizes_are_those_of_the_tiles_and_version_0_has_the_dtype_of_the_model()
     fragments = Layout.from_module(torch.nn.Linear(30, 10), 1).fragments
     sizes = body_sizes(fragments, "int4", "int8", initial="bf16")
     padded = 512 + 256  # the weight's 300 values, and the 10 of the bias
-    assert sizes.contribution_bytes(0) == 8 + padded // 128 * 68
+    assert sizes.upload_bytes(0) == 8 + padded // 128 * 68
     assert sizes.news_bytes(0, -1, 0) == 8 + 2 * padded
     assert sizes.news_bytes(0, -1, 1) == 8 + 4 * padded

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from websockets.sync.client import ClientConnection, connect
 
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import Fate, FragmentNews, News, Standing
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -181,8 +181,13 @@ class Http:
             reply = self.put_tile(path, tile, body)
             assert reply.status == 204, (reply.status, reply.body)
 
-    def commit(self, path: str, files: Sequence[bytes], cut: Cut | None = None) -> Reply:
-        said = {"tiles": [tile_digest(each) for each in files], "cut": cut and asdict(cut)}
+    def commit(
+        self, path: str, files: Sequence[bytes], pseudo_gradient: PseudoGradient | None = None
+    ) -> Reply:
+        said = {
+            "tiles": [tile_digest(each) for each in files],
+            "pseudo_gradient": pseudo_gradient and asdict(pseudo_gradient),
+        }
         return self.ask("POST", f"{path}/commit", json.dumps(said).encode())
 
     def get(self, name: str, max_bytes: int = 0) -> bytes | None:
@@ -251,7 +256,7 @@ class Client:
     incarnation: int = 0
     tokens: int = 0
     step: int = 0
-    cuts: int = 0
+    num_sent: int = 0
     pass_: Pass = field(default_factory=lambda: issue(SECRET))
 
     def __post_init__(self) -> None:
@@ -271,7 +276,9 @@ class Client:
         self.news: News | None = None
         self.fragments: dict[int, FragmentNews] = {}
         self.fates: dict[int, Fate] = {}
-        """What was heard last over this connection: the news, and of each fragment and cut."""
+        """What was heard last over this connection: the news, and of each fragment and
+        pseudo-gradient.
+        """
         self._answered: set[tuple[int, int]] = set()
         self._stack = ExitStack()
         authorization = self.pass_.authorization
@@ -298,7 +305,7 @@ class Client:
             return False
         self.news = decode(frame, News, 1 << 24)
         self.fragments |= {fragment.fragment: fragment for fragment in self.news.fragments}
-        self.fates |= {fate.cut: fate for fate in self.news.fates}
+        self.fates |= {fate.pseudo_gradient: fate for fate in self.news.fates}
         return True
 
     def _await(self, find: Callable[[], T | None], what: str) -> T:
@@ -344,8 +351,10 @@ class Client:
 
         return self._await(find, f"version {version} of fragment {fragment}")
 
-    def await_fate(self, cut: Cut) -> Fate:
-        return self._await(lambda: self.fates.get(cut.id.number), f"the fate of {cut.id}")
+    def await_fate(self, pseudo_gradient: PseudoGradient) -> Fate:
+        return self._await(
+            lambda: self.fates.get(pseudo_gradient.id.number), f"the fate of {pseudo_gradient.id}"
+        )
 
     def await_call(self) -> FragmentNews:
         return self._await(self.take_call, "a call")
@@ -364,10 +373,10 @@ class Client:
             self.tokens += tokens
             self.say(step=self.step, tokens=self.tokens, step_s=step_s, figures={"loss": 2.5})
 
-    def announce(self, cut: Cut) -> None:
-        """Say that a cut is being uploaded. A real learner lists only a few."""
-        others = [other for other in self.standing.sending if other.id != cut.id]
-        self.say(sending=(*others[-8:], cut))
+    def announce(self, pseudo_gradient: PseudoGradient) -> None:
+        """Say that a pseudo-gradient is being uploaded. A real learner lists only a few."""
+        others = [other for other in self.standing.sending if other.id != pseudo_gradient.id]
+        self.say(sending=(*others[-8:], pseudo_gradient))
 
     def leave(self) -> None:
         self.say(leaving="done")
@@ -386,21 +395,25 @@ class Client:
             reply = self.http.commit(path, files)
             assert reply.is_committed, reply.body
 
-    def cut(self, call: FragmentNews | None, fragment: int, base: int, first_token: int) -> Cut:
-        self.cuts += 1
-        id = CutId(self.name, self.incarnation, self.cuts)
+    def cut(
+        self, call: FragmentNews | None, fragment: int, base: int, first_token: int
+    ) -> PseudoGradient:
+        self.num_sent += 1
+        id = PseudoGradientId(self.name, self.incarnation, self.num_sent)
         number = call.call if call else 0
         steps = max(1, (self.tokens - first_token) // 100)
-        return Cut(id, fragment, base, first_token, self.tokens, steps, number, self.step)
+        return PseudoGradient(
+            id, fragment, base, first_token, self.tokens, steps, number, self.step
+        )
 
-    def contribute(self, cut: Cut, values: Tensor) -> Reply:
-        self.announce(cut)
-        files = self.files(cut, values)
-        self.http.put_tiles(place(cut), files)
-        return self.http.commit(place(cut), files, cut)
+    def contribute(self, pseudo_gradient: PseudoGradient, values: Tensor) -> Reply:
+        self.announce(pseudo_gradient)
+        files = self.files(pseudo_gradient, values)
+        self.http.put_tiles(place(pseudo_gradient), files)
+        return self.http.commit(place(pseudo_gradient), files, pseudo_gradient)
 
-    def files(self, cut: Cut, values: Tensor) -> list[bytes]:
-        return files_of(self.layout.tiles[cut.fragment], "bf16", values)
+    def files(self, pseudo_gradient: PseudoGradient, values: Tensor) -> list[bytes]:
+        return files_of(self.layout.tiles[pseudo_gradient.fragment], "bf16", values)
 
     def download(
         self, fragment: int, base: published.Published | None = None
@@ -421,8 +434,8 @@ class Client:
         return self.http.ask("GET", f"{ROOT}/fragments/{fragment}{query}")
 
 
-def place(cut: Cut) -> str:
-    return f"{ROOT}/contributions/{cut.id}/{cut.fragment}"
+def place(pseudo_gradient: PseudoGradient) -> str:
+    return f"{ROOT}/pseudo-gradients/{pseudo_gradient.id}/{pseudo_gradient.fragment}"
 
 
 def thetas(layout: Layout, seed: int = 0) -> dict[int, Tensor]:
@@ -457,10 +470,12 @@ class Merger:
             client.listen(0.2)
         p = call.fragment
         base = self.versions.get(p, 0)
-        cut = client.cut(call, p, base, self.through.get(p, 0))
+        pseudo_gradient = client.cut(call, p, base, self.through.get(p, 0))
         numel = client.layout.fragments[p].numel
-        reply = client.contribute(cut, torch.full((numel,), value) + torch.arange(numel) / 1e4)
+        reply = client.contribute(
+            pseudo_gradient, torch.full((numel,), value) + torch.arange(numel) / 1e4
+        )
         assert reply.is_committed, reply.body
         announced = client.await_version(p, base + 1)
-        self.through[p], self.versions[p] = cut.end_token, announced.version
+        self.through[p], self.versions[p] = pseudo_gradient.end_token, announced.version
         return announced

@@ -76,7 +76,7 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
     interval = SyncInterval()
     monkeypatch.setattr("atoll.core.syncer.intervals.interval_for", lambda *_: interval)
     # Otherwise, if the syncer's disk stalls for a second, that much work would be scaled down.
-    monkeypatch.setattr("atoll.core.syncer.contributions.MANY_ROUNDS", 1 << 30)
+    monkeypatch.setattr("atoll.core.syncer.weights.MANY_ROUNDS", 1 << 30)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
         for up, down in ((USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)):
@@ -85,11 +85,14 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
         counter.finish(blobs)
         merges = [fact.merge for fact in read_run(blobs).facts if isinstance(fact, NewVersion)]
         steps = [blobs.get(name) for name in blobs.names("f") if name.endswith("step.0000")]
-    assert {part.cut.coding for m in merges for part in m.contributions} == {USUAL, "int2"}
+    assert {part.pseudo_gradient.coding for m in merges for part in m.terms} == {
+        USUAL,
+        "int2",
+    }
     assert {bytes(step[4:8]) for step in steps} == {b"int4", b"int2"}
 
 
-def test_cut_that_claims_fewer_bits_than_it_has_is_dropped(
+def test_pseudo_gradient_that_claims_fewer_bits_than_it_has_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     interval = SyncInterval(up_codings={"a": "int2"})

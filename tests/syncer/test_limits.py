@@ -14,7 +14,7 @@ from select import select
 import pytest
 import torch
 
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.messages import Standing
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer.core import SyncerCore
@@ -48,7 +48,7 @@ from syncer.client import (
 )
 
 TILE = layout_of().tiles[0][0].file_bytes("bf16")
-"""The size of a cut of `layout_of()`, which has a single tile."""
+"""The size of a pseudo-gradient of `layout_of()`, which has a single tile."""
 
 
 def uploads_of(limit_bytes: int) -> Uploads:
@@ -60,16 +60,16 @@ def test_pass_limits_name_and_tokens(tmp_path: Path) -> None:
         client = begun(service.address.port)
         Merger(client).round()
         client.train(1)
-        cut = client.cut(None, 0, 1, 0)
-        place = f"{ROOT}/contributions/{cut.id}/0"
+        pseudo_gradient = client.cut(None, 0, 1, 0)
+        place = f"{ROOT}/pseudo-gradients/{pseudo_gradient.id}/0"
         guest = Http(service.address.port, name="guest")
-        files = client.files(cut, torch.zeros(128))
+        files = client.files(pseudo_gradient, torch.zeros(128))
         assert guest.put_tile(place, 0, files[0]).code == "name"
-        assert guest.commit(place, files, cut).code == "name"
+        assert guest.commit(place, files, pseudo_gradient).code == "name"
         guest.close()
         poor = Http(service.address.port, tokens=1)
         poor.put_tiles(place, files)
-        reply = poor.commit(place, files, cut)
+        reply = poor.commit(place, files, pseudo_gradient)
         assert (reply.status, reply.code) == (422, "miscounted")
         assert "its invite allows 1" in reply.plain["sentence"]
         until(lambda: "no work is being merged" in client.http.status()["degraded"], "a word of it")
@@ -86,13 +86,13 @@ def refused_with(code: str) -> Iterator[None]:
 
 def test_unfinished_uploads_of_one_learner_leave_room_for_others() -> None:
     memory = uploads_of(1000)
-    memory.open((CutId("a", 1, 1), 0), 400)
+    memory.open((PseudoGradientId("a", 1, 1), 0), 400)
     with refused_with("share"):
-        memory.open((CutId("a", 1, 1), 1), 400)
-    memory.open((CutId("b", 1, 1), 1), 400)
+        memory.open((PseudoGradientId("a", 1, 1), 1), 400)
+    memory.open((PseudoGradientId("b", 1, 1), 1), 400)
     with refused_with("memory"):
-        memory.open((CutId("c", 1, 1), 1), 400)
-    uploads_of(1000).open((CutId("a", 1, 1), 0), 900)  # a single large one is no crime
+        memory.open((PseudoGradientId("c", 1, 1), 1), 400)
+    uploads_of(1000).open((PseudoGradientId("a", 1, 1), 0), 900)  # a single large one is no crime
 
 
 def test_run_ends_at_its_cost_limit(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_announced_but_unsent_tiles_leave_room_for_others(
         port = service.address.port
         merger = Merger(begun(port))
         guest = Client(port, "guest")
-        put = f"PUT {LANE}{ROOT}/contributions/guest.{guest.hello().incarnation}.1"
+        put = f"PUT {LANE}{ROOT}/pseudo-gradients/guest.{guest.hello().incarnation}.1"
         silent = [s.enter_context(announce(port, f"{put}/0/0", TILE)) for _ in range(5)]
         until(lambda: len(select(silent, [], [], 0)[0]) == 4, "that a tile takes its memory once")
         s.enter_context(announce(port, f"{put}/1/0", TILE))
@@ -219,9 +219,9 @@ def test_guest_that_asks_too_much_is_refused_and_others_are_not(
 
 def test_all_names_of_an_invite_have_one_share_of_the_memory() -> None:
     memory = uploads_of(200)
-    memory.open((CutId("gpu-1", 1, 1), 0), 30, "gpu-*")
+    memory.open((PseudoGradientId("gpu-1", 1, 1), 0), 30, "gpu-*")
     with refused_with("share"):
-        memory.open((CutId("gpu-2", 2, 1), 0), 30, "gpu-*")
+        memory.open((PseudoGradientId("gpu-2", 2, 1), 0), 30, "gpu-*")
     memory.drop_unfinished("gpu-*")
     assert memory.used_bytes == 0
 
@@ -230,7 +230,7 @@ def test_revoked_guest_cannot_keep_memory_by_sending_slowly(tmp_path: Path) -> N
     with serving(tmp_path, settings_of(), new=True) as service:
         port, memory = service.address.port, service.driver.uploads
         client, operator = begun(port, "x"), Http(port, role=Role.OPERATOR)
-        put = f"PUT {LANE}{ROOT}/contributions/x.{client.incarnation}.1/0/0"
+        put = f"PUT {LANE}{ROOT}/pseudo-gradients/x.{client.incarnation}.1/0/0"
         with closing(client), closing(operator), announce(port, put, TILE, "x") as slow:
             until(lambda: memory.sizes()["arriving"], "that it has memory")
             operator.ask("POST", f"{ROOT}/revoke?name=x")
@@ -246,9 +246,14 @@ def test_pattern_does_not_cover_a_learner_with_another_invite(tmp_path: Path) ->
         mine.hello()
         with closing(own), closing(guest), closing(mine):
             for each, status in [(own, 503), (mine, 204)]:
-                cut = each.cut(None, 0, 0, 0)
-                (file,) = each.files(cut, torch.zeros(128))
-                assert guest.put_tile(f"{ROOT}/contributions/{cut.id}/0", 0, file).status == status
+                pseudo_gradient = each.cut(None, 0, 0, 0)
+                (file,) = each.files(pseudo_gradient, torch.zeros(128))
+                assert (
+                    guest.put_tile(
+                        f"{ROOT}/pseudo-gradients/{pseudo_gradient.id}/0", 0, file
+                    ).status
+                    == status
+                )
 
 
 def test_pattern_does_not_cover_version_0_of_a_learner_with_another_invite(tmp_path: Path) -> None:
@@ -305,8 +310,8 @@ def test_guest_can_send_large_tiles_and_many_messages(tmp_path: Path) -> None:
         for _ in range(25):
             guest.socket.send(frames.encode(guest.standing) + " " * 50_000)
         guest.train(1)
-        cut = guest.cut(None, 0, 0, 0)
-        assert guest.contribute(cut, torch.ones(layout.fragments[0].numel)).is_committed
+        pseudo_gradient = guest.cut(None, 0, 0, 0)
+        assert guest.contribute(pseudo_gradient, torch.ones(layout.fragments[0].numel)).is_committed
         trusted.leave()
         guest.leave()
 
@@ -314,21 +319,23 @@ def test_guest_can_send_large_tiles_and_many_messages(tmp_path: Path) -> None:
 def test_uploads_with_falling_numbers_do_not_pile_up() -> None:
     memory = uploads_of(1 << 20)
     for number in (9, 8):
-        memory.open((CutId("guest", 1, number), 0), 10)
+        memory.open((PseudoGradientId("guest", 1, number), 0), 10)
     with refused_with("replaced"):
-        memory.open((CutId("guest", 1, 7), 0), 10)
+        memory.open((PseudoGradientId("guest", 1, 7), 0), 10)
 
 
 def test_guests_share_one_limit_and_make_way_for_trusted_work() -> None:
     memory = uploads_of(1000)
     for guest in "xy":
-        memory.open((CutId(guest, 1, 1), 0), 250, guest)
+        memory.open((PseudoGradientId(guest, 1, 1), 0), 250, guest)
     with refused_with("share"):
-        memory.open((CutId("z", 1, 1), 0), 250, "z")
-    memory.find((CutId("x", 1, 1), 0)).sealed = True  # the core has it, so it stays
+        memory.open((PseudoGradientId("z", 1, 1), 0), 250, "z")
+    memory.find((PseudoGradientId("x", 1, 1), 0)).sealed = True  # the core has it, so it stays
     for name in "abc":
-        memory.open((CutId(name, 1, 1), 0), 250)
-    assert memory.find((CutId("x", 1, 1), 0)) and not memory.find((CutId("y", 1, 1), 0))
+        memory.open((PseudoGradientId(name, 1, 1), 0), 250)
+    assert memory.find((PseudoGradientId("x", 1, 1), 0)) and not memory.find(
+        (PseudoGradientId("y", 1, 1), 0)
+    )
 
 
 def test_guest_that_comes_first_does_not_describe_the_model(tmp_path: Path) -> None:

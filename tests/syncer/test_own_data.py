@@ -26,8 +26,10 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
             a.train(2)
             b.train(2)
             for client, value in ((a, 0.1), (b, -0.1)):
-                cut = client.cut(client.await_call(), 0, version, through)
-                assert client.contribute(cut, torch.full((layout.numel,), value)).is_committed
+                pseudo_gradient = client.cut(client.await_call(), 0, version, through)
+                assert client.contribute(
+                    pseudo_gradient, torch.full((layout.numel,), value)
+                ).is_committed
             a.await_version(0, version + 1)
         status = a.http.status()
         assert "opposes" in status["counting"] and status["counting"] in status["notes"]

@@ -15,7 +15,7 @@ import torch
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import News, Standing
 from atoll.protocol import AccessError, WireError
 from atoll.protocol.constants import LEARNER_HEADER, PROTOCOL
@@ -76,13 +76,13 @@ NESTED = b"[" * 30_000 + b"]" * 30_000
 
 
 def used_bytes(http: Http) -> int:
-    used: int = http.status()["contributions"]["used_bytes"]
+    used: int = http.status()["uploads"]["used_bytes"]
     return used
 
 
-def a_cut(client: Client, fragment: int = 0, **changes: object) -> Cut:
-    cut = client.cut(None, fragment, 0, 0)
-    return replace(cut, **changes)  # type: ignore[arg-type]
+def a_cut(client: Client, fragment: int = 0, **changes: object) -> PseudoGradient:
+    pseudo_gradient = client.cut(None, fragment, 0, 0)
+    return replace(pseudo_gradient, **changes)  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- the door
@@ -272,7 +272,7 @@ def test_other_requests_wait_for_the_layout(tmp_path: Path) -> None:
         for method, path in (
             ("GET", "fragments/0"),
             ("GET", "control"),
-            ("POST", "contributions/a.1.1/0/commit"),
+            ("POST", "pseudo-gradients/a.1.1/0/commit"),
         ):
             reply = http.ask(method, f"{ROOT}/{path}", b"x" if method == "POST" else None)
             assert (reply.status, reply.code) == (503, "starting")
@@ -283,76 +283,87 @@ def test_other_requests_wait_for_the_layout(tmp_path: Path) -> None:
         http.close()
 
 
-# ---------------------------------------------------------------- contributions
+# ---------------------------------------------------------------- pseudo-gradients
 
 
 def test_wrong_sizes_are_refused_before_memory_is_taken(http: Http, client: Client) -> None:
-    cut = a_cut(client)
+    pseudo_gradient = a_cut(client)
     for body in (ONES[:-1], ONES + b"x", b"", b"x" * (4 << 20)):
-        reply = http.put_tile(place(cut), 0, body)
+        reply = http.put_tile(place(pseudo_gradient), 0, body)
         assert (reply.status, reply.code) == (413, "size")
         assert used_bytes(http) == 0
-    assert http.put_tile(place(cut), 1, ONES).status == 404
-    chunked = http.ask("PUT", f"{LANE}{place(cut)}/0", iter([ONES]))
+    assert http.put_tile(place(pseudo_gradient), 1, ONES).status == 404
+    chunked = http.ask("PUT", f"{LANE}{place(pseudo_gradient)}/0", iter([ONES]))
     assert (chunked.status, chunked.code) == (411, "length")
     assert used_bytes(http) == 0
 
 
 def test_tile_is_written_once_unless_it_was_damaged(http: Http, client: Client) -> None:
-    cut = a_cut(client, base=7)
-    http.put_tiles(place(cut), [TWOS])
-    assert http.commit(place(cut), [ONES], cut).plain["missing"] == [0]
+    pseudo_gradient = a_cut(client, base=7)
+    http.put_tiles(place(pseudo_gradient), [TWOS])
+    assert http.commit(place(pseudo_gradient), [ONES], pseudo_gradient).plain["missing"] == [0]
     for body in (ONES, ONES, TWOS):
-        assert http.put_tile(place(cut), 0, body).status == 204
-    assert http.commit(place(cut), [ONES], cut).code == "unknown_base", "it reached the core"
+        assert http.put_tile(place(pseudo_gradient), 0, body).status == 204
+    assert http.commit(place(pseudo_gradient), [ONES], pseudo_gradient).code == "unknown_base", (
+        "it reached the core"
+    )
 
 
 def test_invalid_commits_are_refused(http: Http, client: Client) -> None:
-    cut = a_cut(client)
-    assert http.commit(place(cut), [ONES], cut).plain["missing"] == [0]
-    http.put_tiles(place(cut), [ONES])
-    for files, said in (([ONES], replace(cut, fragment=1)), ([ONES], None), ([ONES] * 2, cut)):
-        other = http.commit(place(cut), files, said)
+    pseudo_gradient = a_cut(client)
+    assert http.commit(place(pseudo_gradient), [ONES], pseudo_gradient).plain["missing"] == [0]
+    http.put_tiles(place(pseudo_gradient), [ONES])
+    for files, said in (
+        ([ONES], replace(pseudo_gradient, fragment=1)),
+        ([ONES], None),
+        ([ONES] * 2, pseudo_gradient),
+    ):
+        other = http.commit(place(pseudo_gradient), files, said)
         assert (other.status, other.code) == (422, "malformed")
-    assert http.commit(place(cut), [ONES] * 2000, cut).code == "size"
+    assert http.commit(place(pseudo_gradient), [ONES] * 2000, pseudo_gradient).code == "size"
     begun = json.dumps({"tiles": [tile_digest(ONES)]})[:-1].encode()
-    good = begun + b', "cut": ' + json.dumps(asdict(cut)).encode() + b"}"
-    bad = [b"", b"{}", b"[]", json.dumps({"cut": asdict(cut), "tiles": True}).encode()]
-    bad += [begun + b', "%s": %s}' % (key, NESTED) for key in (b"cut", b"unknown")]
+    good = begun + b', "pseudo_gradient": ' + json.dumps(asdict(pseudo_gradient)).encode() + b"}"
+    bad = [
+        b"",
+        b"{}",
+        b"[]",
+        json.dumps({"pseudo_gradient": asdict(pseudo_gradient), "tiles": True}).encode(),
+    ]
+    bad += [begun + b', "%s": %s}' % (key, NESTED) for key in (b"pseudo_gradient", b"unknown")]
     for raw in (*bad, gzip.compress(good)):
         coding = {"Content-Encoding": "gzip" if raw.startswith(b"\x1f") else ""}
-        reply = http.ask("POST", f"{place(cut)}/commit", raw, coding)
+        reply = http.ask("POST", f"{place(pseudo_gradient)}/commit", raw, coding)
         assert (reply.status, reply.code) == (422, "malformed")
 
 
-def test_nan_in_a_contribution_is_refused_and_reported_to_the_learner(
+def test_nan_in_a_pseudo_gradient_is_refused_and_reported_to_the_learner(
     http: Http, client: Client
 ) -> None:
     client.train(1)
-    cut = client.cut(None, 0, 0, client.tokens - 100)
+    pseudo_gradient = client.cut(None, 0, 0, client.tokens - 100)
     files = [ONES[:14] + b"\x80\x7f" + ONES[16:]]
-    http.put_tiles(place(cut), files)
-    reply = http.commit(place(cut), files, cut)
+    http.put_tiles(place(pseudo_gradient), files)
+    reply = http.commit(place(pseudo_gradient), files, pseudo_gradient)
     assert (reply.status, reply.code) == (422, "non_finite")
-    client.announce(cut)
-    assert client.await_fate(cut).code == "non_finite"
-    assert http.status()["contributions"]["waiting"] == 0
+    client.announce(pseudo_gradient)
+    assert client.await_fate(pseudo_gradient).code == "non_finite"
+    assert http.status()["uploads"]["waiting"] == 0
 
 
-def test_a_cut_that_cannot_be_merged_is_refused_with_the_syncers_reason(
+def test_a_pseudo_gradient_that_cannot_be_merged_is_refused_with_the_syncers_reason(
     http: Http, client: Client
 ) -> None:
     client.train(1)
-    cut = client.cut(None, 1, base=7, first_token=client.tokens - 100)
-    reply = client.contribute(cut, torch.ones(128))
+    pseudo_gradient = client.cut(None, 1, base=7, first_token=client.tokens - 100)
+    reply = client.contribute(pseudo_gradient, torch.ones(128))
     assert (reply.status, reply.code) == (409, "unknown_base")
-    assert client.await_fate(cut).code == "unknown_base"
-    stranger = Cut(CutId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
+    assert client.await_fate(pseudo_gradient).code == "unknown_base"
+    stranger = PseudoGradient(PseudoGradientId("nobody", 1, 1), 0, 0, 0, 100, 1, 0, 1)
     tile = http.put_tile(place(stranger), 0, ONES)
     assert (tile.status, tile.code) == (409, "life_over")
 
 
-def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
+def test_pseudo_gradient_is_refused_if_a_newer_one_starts_during_its_check(
     service: SyncerService, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     older, newer = a_cut(client), a_cut(client)
@@ -370,39 +381,41 @@ def test_cut_is_refused_if_a_newer_one_starts_during_its_check(
     assert (reply.status, reply.code) == (409, "replaced")
 
 
-def test_a_cut_that_was_merged_may_be_sent_and_committed_again(http: Http, client: Client) -> None:
-    news = next(news for news in client.fragments.values() if news.merged_cut)
-    id = CutId(client.name, client.incarnation, news.merged_cut)
-    path = f"{ROOT}/contributions/{id}/{news.fragment}"
+def test_a_pseudo_gradient_that_was_merged_may_be_sent_and_committed_again(
+    http: Http, client: Client
+) -> None:
+    news = next(news for news in client.fragments.values() if news.merged_number)
+    id = PseudoGradientId(client.name, client.incarnation, news.merged_number)
+    path = f"{ROOT}/pseudo-gradients/{id}/{news.fragment}"
     assert http.put_tile(path, 0, ONES).status == 204
-    cut = Cut(id, news.fragment, 0, 0, 100, 1, 1, 1)
-    assert http.commit(path, [ONES], cut).is_committed
+    pseudo_gradient = PseudoGradient(id, news.fragment, 0, 0, 100, 1, 1, 1)
+    assert http.commit(path, [ONES], pseudo_gradient).is_committed
 
 
-def test_memory_for_contributions_is_limited_but_not_for_version_0(tmp_path: Path) -> None:
+def test_memory_for_pseudo_gradients_is_limited_but_not_for_version_0(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(P=8, memory_bytes=2200), new=True) as small:
         client = begun(small.address.port, layout=layout_of(P=8))
         replies = []
         for p in range(8):
-            path = f"{ROOT}/contributions/a.{client.incarnation}.{p + 1}/{p}"
+            path = f"{ROOT}/pseudo-gradients/a.{client.incarnation}.{p + 1}/{p}"
             replies.append(client.http.put_tile(path, 0, ONES))
-            assert client.http.status()["contributions"]["used_bytes"] <= 2200
+            assert client.http.status()["uploads"]["used_bytes"] <= 2200
         assert [reply.status for reply in replies] == [204] * 2 + [503] * 6
         assert replies[-1].code == "share"
         assert replies[-1].headers["retry-after"] == "1"
         client.leave()
 
 
-def test_waiting_contributions_make_room_for_others(tmp_path: Path) -> None:
+def test_waiting_pseudo_gradients_make_room_for_others(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(P=8, memory_bytes=2200), new=True) as small:
         client = begun(small.address.port, layout=layout_of(P=8))
         client.train(1)
         for p in range(8):
-            cut = client.cut(None, p, 0, 0)
-            if client.http.put_tile(place(cut), 0, ONES).status == 503:
-                assert client.http.put_tile(place(cut), 0, ONES).status == 204
-            assert client.http.commit(place(cut), [ONES], cut).is_committed
-        assert client.http.status()["contributions"]["waiting"] == 4
+            pseudo_gradient = client.cut(None, p, 0, 0)
+            if client.http.put_tile(place(pseudo_gradient), 0, ONES).status == 503:
+                assert client.http.put_tile(place(pseudo_gradient), 0, ONES).status == 204
+            assert client.http.commit(place(pseudo_gradient), [ONES], pseudo_gradient).is_committed
+        assert client.http.status()["uploads"]["waiting"] == 4
         client.leave()
 
 

@@ -98,8 +98,8 @@ def test_work_on_the_abandoned_model_is_not_merged_after_a_rollback(tmp_path: Pa
     assert snapshot is not None
     roll_back(blobs_of(tmp_path, RUN), snapshot.entry)
     with serving(tmp_path, settings_of()) as service, closing(Http(service.address.port)) as http:
-        cut = client.cut(None, published.fragment, published.version, client.tokens)
-        assert http.commit(place(cut), [b""], cut).status == 409
+        pseudo_gradient = client.cut(None, published.fragment, published.version, client.tokens)
+        assert http.commit(place(pseudo_gradient), [b""], pseudo_gradient).status == 409
         assert http.status()["missing"] == ["a"], "until it has joined again"
 
 

@@ -25,11 +25,14 @@ def test_whole_round_from_hello_to_the_new_version(tmp_path: Path) -> None:
             assert (held[p].version, held[p].digest) == (published.version, published.digest)
             assert (held[p].values > before.values).all()
             assert torch.equal(client.download(p).values, held[p].values)
-            assert (published.merged_cut, published.merged_in) == (client.cuts, published.version)
+            assert (published.merged_number, published.merged_in) == (
+                client.num_sent,
+                published.version,
+            )
         status = client.http.status()
         assert status["phase"] == "training"
         assert status["counts"]["merges"] == 6
-        assert status["contributions"]["used_bytes"] == 0
+        assert status["uploads"]["used_bytes"] == 0
         client.leave()
 
 

@@ -294,8 +294,8 @@ def test_two_learners_are_called_together_and_merged_into_one_version(tmp_path: 
             assert calls[0] == calls[1]
             p = calls[0].fragment
             for client, call in zip(both, calls, strict=True):
-                cut = client.cut(call, p, 0, 0)
-                assert client.contribute(cut, torch.full((128,), 0.01)).is_committed
+                pseudo_gradient = client.cut(call, p, 0, 0)
+                assert client.contribute(pseudo_gradient, torch.full((128,), 0.01)).is_committed
             published = [client.await_version(p, 1) for client in both]
             assert published[0].digest == published[1].digest
             assert [news.merged_in for news in published] == [1, 1]
@@ -385,20 +385,22 @@ def test_upload_of_several_tiles_continues_where_it_was(tmp_path: Path) -> None:
     with serving(tmp_path, replace(settings_of(P=1), tile_numel=256), new=True) as service:
         client = begun(service.address.port, layout=layout)
         client.train(2)
-        cut, http = client.cut(client.await_call(), 0, 0, 0), client.http
-        files = client.files(cut, torch.full((3 * 256,), 0.5))
+        pseudo_gradient, http = client.cut(client.await_call(), 0, 0, 0), client.http
+        files = client.files(pseudo_gradient, torch.full((3 * 256,), 0.5))
         for tile in (2, 0):
-            assert http.put_tile(place(cut), tile, files[tile]).status == 204
-        assert http.commit(place(cut), files, cut).plain["missing"] == [1]
+            assert http.put_tile(place(pseudo_gradient), tile, files[tile]).status == 204
+        assert http.commit(place(pseudo_gradient), files, pseudo_gradient).plain["missing"] == [1]
         # A connection that breaks in the middle of a tile leaves no trace of it.
-        with announce(client.port, f"PUT {LANE}{place(cut)}/1", len(files[1])) as broken:
+        with announce(
+            client.port, f"PUT {LANE}{place(pseudo_gradient)}/1", len(files[1])
+        ) as broken:
             broken.sendall(files[1][:100])
             broken.shutdown(socket.SHUT_WR)
             assert broken.recv(1) == b""
-        assert http.commit(place(cut), files, cut).plain["missing"] == [1]
-        assert http.put_tile(place(cut), 1, files[1]).status == 204
-        assert http.commit(place(cut), files, cut).is_committed
-        assert client.await_version(0, 1).merged_cut == cut.id.number
+        assert http.commit(place(pseudo_gradient), files, pseudo_gradient).plain["missing"] == [1]
+        assert http.put_tile(place(pseudo_gradient), 1, files[1]).status == 204
+        assert http.commit(place(pseudo_gradient), files, pseudo_gradient).is_committed
+        assert client.await_version(0, 1).merged_number == pseudo_gradient.id.number
         client.leave()
 
 
@@ -410,9 +412,9 @@ def test_sender_hears_that_its_tile_is_still_arriving(
     with serving(tmp_path, settings_of(P=1), new=True) as service:
         client = begun(service.address.port, layout=layout_of(P=1, rows=1024))
         client.train(2)
-        cut = client.cut(client.await_call(), 0, 0, 0)
-        (file,) = client.files(cut, torch.full((1024 * 16,), 0.5))
-        with announce(client.port, f"PUT {LANE}{place(cut)}/0", len(file)) as slow:
+        pseudo_gradient = client.cut(client.await_call(), 0, 0, 0)
+        (file,) = client.files(pseudo_gradient, torch.full((1024 * 16,), 0.5))
+        with announce(client.port, f"PUT {LANE}{place(pseudo_gradient)}/0", len(file)) as slow:
             slow.sendall(file[:-1])
             assert slow.recv(12, socket.MSG_PEEK | socket.MSG_WAITALL) == b"HTTP/1.1 100"
             slow.sendall(file[-1:])

@@ -256,7 +256,7 @@ def test_incomplete_commit_is_refused_without_a_traceback(
 ) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
-        head = f"POST {ROOT}/contributions/a.1.1/0/commit HTTP/1.1\r\nHost: x\r\n"
+        head = f"POST {ROOT}/pseudo-gradients/a.1.1/0/commit HTTP/1.1\r\nHost: x\r\n"
         head += f"Authorization: {authorization()}\r\n"
         head += f"{PROTOCOL_HEADER}: {PROTOCOL}\r\n"
         with socket.create_connection(("127.0.0.1", service.address.port)) as broken:

@@ -48,7 +48,7 @@ def randoms(num: int, numel: int, seed: int = 0) -> list[Tensor]:
     return [torch.randn(numel, generator=generator) * 10.0**-index for index in range(num)]
 
 
-def test_scale_factor_shortens_a_contribution(fragment_of: MakeFragment) -> None:
+def test_scale_factor_shortens_a_pseudo_gradient(fragment_of: MakeFragment) -> None:
     vectors, scales, weights = randoms(3, 300), [1.0, 0.5, 0.25], [1.0, 2.0, 3.0]
     scaled = [vector * scale for vector, scale in zip(vectors, scales, strict=True)]
     found = run(fragment_of(("matrix", 300)), vectors, weights, scales=scales)

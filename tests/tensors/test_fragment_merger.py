@@ -1,4 +1,4 @@
-"""Merging contributions into the next version: errors, order and trust."""
+"""Merging pseudo-gradients into the next version: errors, order and trust."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from atoll.core.settings import SettingsError
-from atoll.simulator.training.merger import Displacement, FragmentMerger, FragmentState
+from atoll.simulator.training.merger import EncodedPseudoGradient, FragmentMerger, FragmentState
 from atoll.syncer.settings import settings_from
 from atoll.tensors import FragmentLayout
 from atoll.tensors.codecs import decode, encode
@@ -29,19 +29,19 @@ def fragment(fragment_of: MakeFragment) -> FragmentLayout:
     )
 
 
-def contribution(
+def pseudo_gradient(
     name: str, fragment: FragmentLayout, codec: Codec = "bf16", seed: int = 0, size: float = 1e-3
-) -> Displacement:
+) -> EncodedPseudoGradient:
     generator = torch.Generator().manual_seed(seed)
     values = size * torch.randn(fragment.numel, generator=generator)
     payload = encode(codec, values)
-    return Displacement(name, codec, payload, weight=1.0 + seed)
+    return EncodedPseudoGradient(name, codec, payload, weight=1.0 + seed)
 
 
-def contributions(
+def pseudo_gradients(
     fragment: FragmentLayout, codec: Codec = "bf16", num: int = 3
-) -> list[Displacement]:
-    return [contribution(f"learner-{i}", fragment, codec, seed=i) for i in range(num)]
+) -> list[EncodedPseudoGradient]:
+    return [pseudo_gradient(f"learner-{i}", fragment, codec, seed=i) for i in range(num)]
 
 
 def merger_of(
@@ -67,7 +67,7 @@ def assert_same(mine: FragmentState, theirs: FragmentState) -> None:
 
 def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
-    state, arrived = start(merger), contributions(fragment)
+    state, arrived = start(merger), pseudo_gradients(fragment)
     one, other = merger.merge(state, arrived), merger.merge(state, arrived[::-1])
     assert_same(one.state, other.state)
 
@@ -76,7 +76,7 @@ def test_order_of_arrival_does_not_change_bits(fragment: FragmentLayout) -> None
 def test_merges_follow_the_formula_with_every_codec(fragment: FragmentLayout, codec: Codec) -> None:
     merger = merger_of(fragment, PLAIN, "fp32")
     state = start(merger)
-    (arrived,) = contributions(fragment, codec, num=1)
+    (arrived,) = pseudo_gradients(fragment, codec, num=1)
     result = merger.merge(state, [arrived])
     delta = averaged(fragment, "lifted", [decode(codec, arrived.payload, fragment.numel)])
     expected = state.published.values + 0.7 * delta
@@ -95,7 +95,7 @@ def test_variances_are_merged_exactly_and_never_become_negative(
     for found in (variances, variances.flip(0), 1e-4 * variances, variances):
         before = state.published.values[100:]
         handed_in = torch.cat((torch.full((100,), 1e-3), found))
-        result = merger.merge(state, [Displacement("a", "fp32", handed_in, 1.0)])
+        result = merger.merge(state, [EncodedPseudoGradient("a", "fp32", handed_in, 1.0)])
         state = result.state
         published = state.published.values[100:]
         assert ((published - found).abs() <= (found - before).abs() / 100).all()
@@ -114,7 +114,9 @@ def test_merged_buffer_stays_between_the_values_of_the_learners(
     found = []
     for _ in range(4):
         each = [
-            Displacement(name, "fp32", torch.cat((torch.zeros(9), torch.tensor([variance]))), 1.0)
+            EncodedPseudoGradient(
+                name, "fp32", torch.cat((torch.zeros(9), torch.tensor([variance]))), 1.0
+            )
             for name, variance in (("fast", 0.01), ("slow", 0.02))
         ]
         state = merger.merge(state, [replace(part, scale=0.9) for part in each]).state
@@ -126,7 +128,9 @@ def test_merged_buffer_stays_between_the_values_of_the_learners(
 def test_guest_cannot_ruin_a_buffer(fragment_of: MakeFragment, lie: float) -> None:
     merger = merger_of(fragment_of(("vector", 9), ("vector", 1), buffers=(1,)))
     both = [
-        Displacement(name, "fp32", torch.tensor([0.0] * 9 + [variance]), 1.0, is_guest=name == "x")
+        EncodedPseudoGradient(
+            name, "fp32", torch.tensor([0.0] * 9 + [variance]), 1.0, is_guest=name == "x"
+        )
         for name, variance in (("a", 0.5), ("x", lie))
     ]
     state = merger.merge(merger.initial(torch.ones(10)), both).state
@@ -141,14 +145,14 @@ def test_work_far_stronger_than_the_others_is_left_out(
     fragment: FragmentLayout, codec: Codec, times: float
 ) -> None:
     merger = merger_of(fragment)
-    arrived = contributions(fragment, codec)
-    broken = contribution(arrived[0].name, fragment, codec, size=1e-3 * times)
+    arrived = pseudo_gradients(fragment, codec)
+    broken = pseudo_gradient(arrived[0].name, fragment, codec, size=1e-3 * times)
     one = merger.merge(start(merger), [broken, *arrived[1:]])
     other = merger.merge(start(merger), arrived[1:])
     assert one.outliers == (broken.name,)
     assert_same(one.state, other.state)
     assert merger.merge(start(merger), arrived).outliers == ()
-    fresh, broken = merger_of(fragment), contribution("a", fragment, codec, size=0.2)
+    fresh, broken = merger_of(fragment), pseudo_gradient("a", fragment, codec, size=0.2)
     assert fresh.merge(start(fresh), [broken]).outliers == (), "nothing says yet what is usual"
 
 
@@ -159,12 +163,12 @@ def test_single_broken_learner_does_not_ruin_the_model(
     merger = merger_of(fragment, OuterSettings(1.0, momentum))
     state = start(merger)
     for _ in range(5):
-        state = merger.merge(state, contributions(fragment)).state
+        state = merger.merge(state, pseudo_gradients(fragment)).state
     before, usual = state.published.values, float(state.momentum[0].norm())
-    following = merger.merge(state, contributions(fragment)).state
+    following = merger.merge(state, pseudo_gradients(fragment)).state
     last_step = (following.published.values - before).norm()
     for seed in range(10):
-        broken = contribution("broken", fragment, "int4", seed, size=1e3)
+        broken = pseudo_gradient("broken", fragment, "int4", seed, size=1e3)
         result = merger.merge(state, [broken])
         assert result.outliers == ("broken",)
         state = result.state
@@ -174,8 +178,8 @@ def test_single_broken_learner_does_not_ruin_the_model(
 
 def test_strong_work_after_a_long_absence_is_accepted(fragment: FragmentLayout) -> None:
     merger = merger_of(fragment)
-    state = merger.merge(start(merger), contributions(fragment)).state
-    far = contribution("a", fragment, "fp32", 1, size=0.2)
+    state = merger.merge(start(merger), pseudo_gradients(fragment)).state
+    far = pseudo_gradient("a", fragment, "fp32", 1, size=0.2)
     assert merger.merge(state, [far]).outliers == ("a",)
     assert merger.merge(state, [replace(far, rounds=200.0)]).outliers == ()
 
@@ -184,7 +188,7 @@ def test_learner_that_hardly_trains_does_not_exclude_the_others(
     fragment: FragmentLayout,
 ) -> None:
     merger = merger_of(fragment)
-    still, moving = contributions(fragment, "fp32", num=2)
+    still, moving = pseudo_gradients(fragment, "fp32", num=2)
     still = replace(still, payload=encode("fp32", torch.full((fragment.numel,), 1e-9)))
     state, outliers = start(merger), []
     for _ in range(3):
@@ -197,7 +201,7 @@ def test_learner_that_hardly_trains_does_not_exclude_the_others(
 def test_merge_with_an_infinite_result_is_refused(fragment_of: MakeFragment) -> None:
     merger = merger_of(fragment_of(("vector", 4)), PLAIN)
     state = merger.initial(torch.full((4,), 3e38))
-    huge = Displacement("a", "bf16", encode("bf16", torch.full((4,), 3e38)), 1.0)
+    huge = EncodedPseudoGradient("a", "bf16", encode("bf16", torch.full((4,), 3e38)), 1.0)
     with pytest.raises(MergeError, match="huge, infinite or NaN"):
         merger.merge(state, [huge])
     with pytest.raises(MergeError, match="huge, infinite or NaN"):

@@ -7,7 +7,7 @@ import sys
 import torch
 
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedWork, Work, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
 from atoll.tensors.tile_files import TileFile
 
 
@@ -15,7 +15,9 @@ def test_work_of_rda_grows_only_linearly_with_the_number_of_tensors() -> None:
     def num_lines(num_tensors: int) -> int:
         specs = [TensorSpec(f"t{n}", (2, 2), "matrix") for n in range(num_tensors)]
         (tile,) = Layout.from_specs(specs, 1).tiles[0]
-        work = Work([measured(kernels, tile, TileFile.of("int4", torch.ones(tile.size)))], 1.0)
+        work = TiledPseudoGradient(
+            [measured(kernels, tile, TileFile.of("int4", torch.ones(tile.size)))], 1.0
+        )
         lines = []
 
         def note(*_: object) -> object:
@@ -25,7 +27,7 @@ def test_work_of_rda_grows_only_linearly_with_the_number_of_tensors() -> None:
         before = sys.gettrace()
         sys.settrace(note)
         try:
-            MergedWork(kernels, "rda", [tile], [work])
+            MergedTiles(kernels, "rda", [tile], [work])
         finally:
             sys.settrace(before)
         return len(lines)

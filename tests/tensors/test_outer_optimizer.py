@@ -26,7 +26,7 @@ def deltas(num: int, size: int = SIZE) -> list[Tensor]:
 def step_(state: Tensor, delta: Tensor, outer: OuterSettings, codec: Codec) -> TileFile:
     out, work = TileFile.empty(codec, len(state)), TileFile.of("fp32", delta)
     kernels.step_(state, [(work, 1.0)], Rates.of(outer), out, range(len(state)))
-    assert torch.equal(work.values(), delta), "the contribution isn't changed"
+    assert torch.equal(work.values(), delta), "the pseudo-gradient isn't changed"
     return out
 
 

@@ -22,19 +22,24 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.cli.summary import summary
 from atoll.core.events import RecordRecovered
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.length import EDITS
 from atoll.core.syncer.state import Fragment, new_state
 from atoll.learner.run_terms import terms_from
+from atoll.observe.page.history import load_history
+from atoll.observe.status import Status, load_status
 from atoll.protocol.addresses import Address
 from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
 from atoll.protocol.invite import invite_to, write_invite
+from atoll.protocol.old_names import OLD_NAMES, with_todays_names
 from atoll.protocol.records import pack
 from atoll.runs.run_file import parse, read_run_file, write_resolved
 from atoll.runs.run_folder import free_port
 from atoll.runs.template import run_file_text
+from atoll.runs.watcher import Poll
 from atoll.store.log import OtherVersion
 from atoll.store.log.entries import seal
 from atoll.store.log.reader import blobs_of, read_run
@@ -169,6 +174,21 @@ def test_log_of_0_5_still_says_that_the_data_is_not_iid() -> None:
     core = SyncerCore(ProtocolSettings(), RunSettings("r", "l"), 1)
     core.handle(0.0, RecordRecovered(1, "unlike", (("why", "a sign"), ("extra", "0"))))
     assert core.status()["by_shares"]
+
+
+def test_fields_of_0_5_get_their_new_names_but_sites_keep_theirs() -> None:
+    old = {"period": 204, "pace": "why", "learners": {"period": {"pace_s": 2.0}}}
+    new = {"sync_interval": 204, "sync_interval_why": "why", "learners": {"period": {"step_s": 2}}}
+    assert with_todays_names(old, Status) == new
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_last_status_of_an_older_version_can_be_shown(tmp_path: Path, version: str) -> None:
+    shutil.copytree(KEPT / version / "state", tmp_path / RUN)
+    blobs = blobs_of(tmp_path, RUN)
+    for status in (load_status(blobs), load_history(blobs).status):
+        assert summary(Poll(status, "no syncer"), RUN)["state"] == "unknown"
+        assert not {*OLD_NAMES.values()} & {*status}
 
 
 def test_learner_ignores_a_new_setting() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from atoll.core import messages as msg
-from atoll.core.ids import USUAL, Coding, Cut, CutId
+from atoll.core.ids import USUAL, Coding, PseudoGradient, PseudoGradientId
 from atoll.core.reasons import Reason
 
 VERSION_0 = Reason("initial", "version 0")
@@ -45,12 +45,12 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Contribution:
-    """A cut as part of a merge: its weight, and the factor its displacement is scaled by. `counts`
-    is the part of its steps that counts (see `syncer/shares.py`). The `scale` includes it.
+class MergeTerm:
+    """A pseudo-gradient as part of a merge, with its weight and the factor that it is scaled by.
+    `counts` is the part of its steps that counts (see `syncer/shares.py`). The `scale` includes it.
     """
 
-    cut: Cut
+    pseudo_gradient: PseudoGradient
     weight: float
     scale: float
     is_guest: bool = False
@@ -59,10 +59,10 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merge these contributions into `fragment`, write the result to disk, report `Merged`.
+    """Merge these pseudo-gradients into `fragment`, write the result to disk, report `Merged`.
 
     The record on disk contains these fields. A restart needs only the record and the bytes of the
-    new version. `contributions` are sorted by learner; version 0 has none. `merged_tokens` and
+    new version. `terms` are sorted by learner; version 0 has none. `merged_tokens` and
     `spent` (budget used, in the budget's unit) are running totals over all merges of this fragment.
     There are `leads` if work counts by shares (see `shares.counted`). `coding` is for the new
     version. Only Atoll 0.4 wrote `skipped_rounds`.
@@ -71,7 +71,7 @@ class Merge:
     fragment: int
     version: int
     round: int = 0
-    contributions: tuple[Contribution, ...] = ()
+    terms: tuple[MergeTerm, ...] = ()
     merged_tokens: int = 0
     reason: Reason = VERSION_0
     spent: int = 0
@@ -81,15 +81,15 @@ class Merge:
 
     @property
     def is_rollback(self) -> bool:
-        """`atoll rollback` logs the older model as a new version without contributions."""
-        return self.version > 0 and not self.contributions
+        """`atoll rollback` logs the older model as a new version without pseudo-gradients."""
+        return self.version > 0 and not self.terms
 
 
 @dataclass(frozen=True, slots=True)
 class Discard:
-    """Free the bytes of this contribution."""
+    """Free the bytes of this pseudo-gradient."""
 
-    cut: CutId
+    pseudo_gradient: PseudoGradientId
     fragment: int
     reason: Reason
 
@@ -126,13 +126,14 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class CutOrder:
-    """At the next boundary, carry out any ordered install, then copy this fragment as cut `id`.
+    """At the next boundary, carry out any ordered install, then copy this fragment as
+    pseudo-gradient `id`.
 
     If the fragment's install has to wait, the cut waits too.
     """
 
     fragment: int
-    id: CutId
+    id: PseudoGradientId
     reason: Reason
     coding: Coding = USUAL
 
@@ -142,19 +143,20 @@ class InstallOrder:
     """At the next boundary install a fetched version.
 
     `rule` is "set" (theta <- published), or "keep" for a learner that keeps its own work:
-    theta <- published + (theta - base) - scale * displacement of `merged_cut`.
+    theta <- published + (theta - base) - scale * the pseudo-gradient `merged_number`.
 
-    `merged_cut` is the learner's cut in this version (0 if none). That cut's work is now in
-    `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
-    if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
-    for late learners: their work fills that room when it arrives, so under "carry" the whole cut is
-    subtracted. Nor does it depend on shares (`syncer/shares.py`).
+    `merged_number` is the learner's pseudo-gradient in this version (0 if none). Its work
+    is now in `published`, so it is subtracted from the learner's own work.
+    `scale` comes from `scale_of` (0 if there is nothing to subtract). It ignores any scaling by
+    `with_room_left`, which leaves room for late learners: their work fills that room when it
+    arrives, so under "carry" the whole pseudo-gradient is subtracted. Nor does it depend on shares
+    (`syncer/shares.py`).
     """
 
     fragment: int
     version: int
     rule: str
-    merged_cut: int
+    merged_number: int
     scale: float
     reason: Reason
 
@@ -169,17 +171,17 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """Encode this cut's displacement and send it."""
+    """Encode this pseudo-gradient and send it."""
 
-    cut: Cut
+    pseudo_gradient: PseudoGradient
     reason: Reason
 
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """Free the copies kept for this cut."""
+    """Free the copies kept for this pseudo-gradient."""
 
-    cut: CutId
+    pseudo_gradient: PseudoGradientId
     fragment: int
     reason: Reason
 

@@ -1,7 +1,7 @@
-"""How learners, their lives and their cuts are identified.
+"""How learners, their lives and their pseudo-gradients are identified.
 
 A learner keeps its name when it restarts, but begins a new life each time. The syncer numbers the
-lives (*incarnation*). The learner numbers its cuts.
+lives (*incarnation*). The learner numbers its pseudo-gradients.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from typing import Final, Literal
 
 LONGEST_NAME = 64
 is_name = re.compile(rf"[A-Za-z0-9_-]{{1,{LONGEST_NAME}}}").fullmatch
-"""Whether a string is a valid learner name. Names appear in paths and in cut IDs."""
+"""Whether a string is a valid learner name. Names appear in paths and in pseudo-gradient IDs."""
 Coding = Literal["usual", "int2"]
-"""How a cut or a version travels: in the run's codec, or with fewer bits (`sync_interval.py`)."""
+"""How a pseudo-gradient or a version travels: in the run's codec, or with fewer bits
+(`sync_interval.py`).
+"""
 USUAL: Final = "usual"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class CutId:
-    """One cut of one life of one learner."""
+class PseudoGradientId:
+    """One pseudo-gradient of one life of one learner."""
 
     learner: str
     incarnation: int
@@ -33,16 +35,16 @@ class CutId:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
-    """A copy of a fragment that a learner took between two steps, and the work it contains.
+class PseudoGradient:
+    """How a learner's training has changed a fragment. The cores only know these facts about it.
 
-    The work is the difference from version `base`: `steps` steps, from `first_token` to `end_token`
-    in the learner's own count. `call` is the round that asked for the cut (0 if the learner took it
-    because it is leaving). `at_step` is the step at which it was taken, and `sync_interval` is how
-    many steps the links needed for a round at that time.
+    Its values are the difference from version `base`: the work of `steps` steps, from `first_token`
+    to `end_token` in the learner's own count. `call` is the round that asked for it (0 if the
+    learner took it because it is leaving). `at_step` is the step at which it was taken, and
+    `sync_interval` is how many steps the links needed for a round at that time.
     """
 
-    id: CutId
+    id: PseudoGradientId
     fragment: int
     base: int
     first_token: int
@@ -61,10 +63,10 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A learner's last merged cut of a fragment, and the version that contains it."""
+    """A learner's last merged pseudo-gradient of a fragment, and the version that contains it."""
 
     incarnation: int
-    cut: int
+    pseudo_gradient: int
     version: int
 
 

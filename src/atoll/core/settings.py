@@ -97,7 +97,7 @@ class ProtocolSettings:
     min_token_share: float = field(default=0.5, metadata=INTERNAL)
     """A round is thin if it has less than this share of the expected tokens."""
     max_staleness: int = field(default=2, metadata=INTERNAL)
-    """A cut is refused if its base is more than this many versions old."""
+    """A pseudo-gradient is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
     """Late work that spans more steps than this is dropped. "auto": two sync intervals."""
     look_ahead: int = field(default=1, metadata=INTERNAL)
@@ -159,8 +159,8 @@ class ProtocolSettings:
     def is_too_old(self, staleness: int, num_steps: int, needed_steps: int) -> bool:
         """Whether to refuse these steps, on top of a version that is `staleness` merges old.
 
-        Being one version behind is normal: the learner missed a single round. But a long cut on an
-        even older base would pull the model back to where it was long ago.
+        Being one version behind is normal: the learner missed a single round. But a long
+        pseudo-gradient on an even older base would pull the model back to where it was long ago.
         """
         return staleness > 1 and num_steps > self.age_limit_steps(needed_steps)
 

@@ -124,7 +124,7 @@ class SyncInterval:
     """If most sites are about as slow as `link`, their speeds. They may share the syncer's link."""
 
     def up_coding(self, name: str) -> Coding:
-        """How this site should encode its cuts."""
+        """How this site should encode its pseudo-gradients."""
         return self.up_codings.get(name, USUAL)
 
 

@@ -20,7 +20,7 @@ import msgspec
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.demo.file import DemoFile
 from atoll.observe.held_out import is_ruined
 from atoll.observe.page.history import Sample, load_history
@@ -149,16 +149,19 @@ def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
     unhealed: list[tuple[Fault, int]] = []
     """Each fault, with its learner's incarnation when the fault began."""
     lives: dict[str, int] = {}
-    arrived: dict[tuple[CutId, int], float] = {}
+    arrived: dict[tuple[PseudoGradientId, int], float] = {}
     orders: dict[tuple[int, int], fx.Merge] = {}
 
-    def heals(contribution: fx.Contribution, fault: Fault, life: int) -> bool:
-        cut = contribution.cut
-        if fault.who not in (cut.id.learner, SYNCER):
+    def heals(term: fx.MergeTerm, fault: Fault, life: int) -> bool:
+        pseudo_gradient = term.pseudo_gradient
+        if fault.who not in (pseudo_gradient.id.learner, SYNCER):
             return False
         if fault.kind == KILL:
-            return cut.id.incarnation > life
-        return fault.who == SYNCER or arrived.get((cut.id, cut.fragment), -1.0) >= fault.over_s
+            return pseudo_gradient.id.incarnation > life
+        return (
+            fault.who == SYNCER
+            or arrived.get((pseudo_gradient.id, pseudo_gradient.fragment), -1.0) >= fault.over_s
+        )
 
     for clock_s, entry in tapes.of_syncer():
         at_s, event = clock_s - began_s, entry.event
@@ -168,13 +171,13 @@ def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
         if isinstance(event, msg.Standing):
             lives[event.learner] = event.incarnation
         elif isinstance(event, ev.Arrived):
-            arrived[event.cut.id, event.cut.fragment] = at_s
+            arrived[event.pseudo_gradient.id, event.pseudo_gradient.fragment] = at_s
         elif isinstance(event, ev.Merged) and (event.fragment, event.version) in orders:
-            contributions = orders.pop((event.fragment, event.version)).contributions
+            terms = orders.pop((event.fragment, event.version)).terms
             for fault, life in list(unhealed):
                 if fault.over_s > at_s:
                     continue
-                if any(heals(contribution, fault, life) for contribution in contributions):
+                if any(heals(term, fault, life) for term in terms):
                     fault.heal_s = round(at_s - fault.at_s, 2)
                     unhealed.remove((fault, life))
         for effect in entry.effects:

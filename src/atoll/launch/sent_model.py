@@ -22,7 +22,7 @@ from atoll.links import LinkError
 from atoll.links.choice import transport_for
 from atoll.links.endpoint import endpoint_of
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Parcel, Transport
+from atoll.links.transport import Transport, Upload
 from atoll.protocol.invite import Invite
 from atoll.store.interface import Body
 from atoll.tensors import Layout
@@ -55,16 +55,16 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
         connection = stack.enter_context(closing(transport.connect()))
         for fragment, tiles in enumerate(layout.tiles):
             yield fragment / layout.num_fragments
-            parcel = Parcel(layout, fragment, None, partial(_tile_file, tensors, tiles))
-            _upload(transport, connection, parcel)
+            upload = Upload(layout, fragment, None, partial(_tile_file, tensors, tiles))
+            _upload(transport, connection, upload)
 
 
-def _upload(transport: Transport, connection: Connection, parcel: Parcel) -> None:
+def _upload(transport: Transport, connection: Connection, upload: Upload) -> None:
     """Send a fragment, also across a broken link or a restart of the syncer."""
     transport.up.note_progress()
     while True:
         try:
-            transport.upload(connection, parcel, wanted=lambda: True, again=True)
+            transport.upload(connection, upload, wanted=lambda: True, again=True)
             return
         except LinkError as error:
             if not error.retryable or time.monotonic() > transport.up.moved_s + CONTACT_S:

@@ -1,8 +1,8 @@
 """Checks that the model which Atoll merges is the model that the loop trains.
 
 A learner can follow the protocol perfectly and still be disconnected from its model. Its loss
-falls, its cuts are merged, and the run's model learns nothing. Two things must hold, and a learner
-stops if it finds that one doesn't:
+falls, its pseudo-gradients are merged, and the run's model learns nothing. Two things must hold,
+and a learner stops if it finds that one doesn't:
 
 **What the loop trains is what Atoll cuts.** Every trained parameter must be in the memory that
 Atoll reads. This compares addresses, when the learner joins and every `COMPARE_EVERY` steps. And

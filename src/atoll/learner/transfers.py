@@ -15,14 +15,14 @@ from itertools import count
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, digest_of_weights
+from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
 from atoll.learner.island.jobs import CutJob, Jobs
 from atoll.learner.island.shard import NotFiniteError
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Parcel, Transport
+from atoll.links.transport import Transport, Upload
 from atoll.store.log.chain import tile_digest, version_digest
 from atoll.store.log.values import Arrivals
 from atoll.tensors.published import TileUpdate, Update, Version
@@ -69,35 +69,44 @@ class Transfers:
         self._stopped.set()
         self.transport.stop(limit_s)
 
-    # ------------------------------------------------------------ cuts
+    # ------------------------------------------------------------ pseudo-gradients
 
-    def upload(self, cut: Cut, job: CutJob) -> None:
-        """Send a cut, once it is encoded. If its job is withdrawn, stop at the next tile."""
+    def upload(self, pseudo_gradient: PseudoGradient, job: CutJob) -> None:
+        """Send a pseudo-gradient, once it is encoded. If its job is withdrawn, stop at the next
+        tile.
+        """
         again, job.was_sent = job.was_sent, True
-        self.transport.up.submit(lambda own: self._tell(self._upload(own, cut, job, again)))
+        self.transport.up.submit(
+            lambda own: self._tell(self._upload(own, pseudo_gradient, job, again))
+        )
 
     def _upload(
-        self, own: Connection, cut: Cut, job: CutJob, again: bool
+        self, own: Connection, pseudo_gradient: PseudoGradient, job: CutJob, again: bool
     ) -> ev.Uploaded | ev.UploadFailed:
         try:
             payload = self.encoded(job)
-            parcel = Parcel(self._layout, cut.fragment, cut, lambda tile: payload[tile].body)
-            self.transport.upload(own, parcel, lambda: not job.withdrawn, again)
+            upload = Upload(
+                self._layout,
+                pseudo_gradient.fragment,
+                pseudo_gradient,
+                lambda tile: payload[tile].body,
+            )
+            self.transport.upload(own, upload, lambda: not job.withdrawn, again)
         except NotFiniteError as error:
-            return ev.UploadFailed(cut.id, f"not sent: {error}", True, NON_FINITE)
+            return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", True, NON_FINITE)
         except ValueError as error:  # a garbled answer, not a broken model
-            return ev.UploadFailed(cut.id, f"not sent: {error}", False)
+            return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", False)
         except RefusedError as error:
-            return ev.UploadFailed(cut.id, error.sentence, is_final(error), error.code)
+            return ev.UploadFailed(pseudo_gradient.id, error.sentence, is_final(error), error.code)
         except LinkError as error:
-            return ev.UploadFailed(cut.id, str(error), is_final(error))
-        return ev.Uploaded(cut.id)
+            return ev.UploadFailed(pseudo_gradient.id, str(error), is_final(error))
+        return ev.Uploaded(pseudo_gradient.id)
 
     def encoded(self, job: CutJob) -> list[TileFile]:
         """Wait for a job's tiles. Raises NotFiniteError or GivenUpError."""
         while not wait([job.files], NAP_S).done:
             if job.withdrawn or self._stopped.is_set():
-                raise GivenUpError("this cut isn't needed any more")
+                raise GivenUpError("this pseudo-gradient isn't needed any more")
         return job.files.result()
 
     def _own_files(self, fragment: int, of_shard: bool = False) -> list[TileFile]:
@@ -199,10 +208,10 @@ class Transfers:
                 f"{error}, so the run can't start with this model: initialise it. After "
                 "model.to_empty(...), call reset_parameters() on each layer"
             ) from None
-        parcel = Parcel(self._layout, fragment, None, bodies.__getitem__)
+        upload = Upload(self._layout, fragment, None, bodies.__getitem__)
         for attempt in count():
             try:
-                self.transport.upload(own, parcel, is_wanted, again=attempt > 0)
+                self.transport.upload(own, upload, is_wanted, again=attempt > 0)
                 break
             except LinkError as error:
                 if is_final(error):

@@ -17,12 +17,12 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 import msgspec
 
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.links import BadCopyError, GivenUpError, LinkBrokenError
 from atoll.links.bulk_connection import RateLimit, Request
 from atoll.links.endpoint import Endpoint
 from atoll.links.transfer_threads import Connection, TransferThreads
-from atoll.protocol.constants import COMMIT, CONTRIBUTION, INITIAL, Commit, Committed
+from atoll.protocol.constants import COMMIT, INITIAL, PSEUDO_GRADIENT, Commit, Committed
 from atoll.store.interface import Body
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import Chain, tile_digest
@@ -41,14 +41,14 @@ TRIES = 3
 
 
 @dataclass(frozen=True)
-class Parcel:
-    """An upload: a cut, or version 0 of a fragment if `cut` is None. `file` gives the bytes of the
-    tile with that number, and may encode them only then.
+class Upload:
+    """An upload: a pseudo-gradient, or version 0 of a fragment if `pseudo_gradient` is None. `file`
+    gives the bytes of the tile with that number, and may encode them only then.
     """
 
     layout: Layout
     fragment: int
-    cut: Cut | None
+    pseudo_gradient: PseudoGradient | None
     file: Callable[[int], Body]
     digests: dict[int, str] = field(default_factory=dict)
     """Those that were computed so far."""
@@ -56,9 +56,9 @@ class Parcel:
     @property
     def place(self) -> str:
         """Its path in the run."""
-        if self.cut is None:
+        if self.pseudo_gradient is None:
             return INITIAL.format(fragment=self.fragment)
-        return CONTRIBUTION.format(cut=self.cut.id, fragment=self.fragment)
+        return PSEUDO_GRADIENT.format(id=self.pseudo_gradient.id, fragment=self.fragment)
 
     def body(self, tile: int) -> Body:
         """A tile's file."""
@@ -73,8 +73,10 @@ class Parcel:
         for tile in tiles:
             if tile not in self.digests:
                 self.body(tile)
-        cut = msgspec.Raw(msgspec.json.encode(self.cut))
-        return msgspec.json.encode(Commit(tuple(self.digests[tile] for tile in tiles), cut))
+        pseudo_gradient = msgspec.Raw(msgspec.json.encode(self.pseudo_gradient))
+        return msgspec.json.encode(
+            Commit(tuple(self.digests[tile] for tile in tiles), pseudo_gradient)
+        )
 
 
 class Control(Protocol):
@@ -149,7 +151,7 @@ class Transport(ABC):
         """
 
     def upload(
-        self, own: Connection, parcel: Parcel, wanted: Callable[[], bool], again: bool
+        self, own: Connection, upload: Upload, wanted: Callable[[], bool], again: bool
     ) -> None:
         """Send all tiles and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
 
@@ -157,11 +159,11 @@ class Transport(ABC):
         `wanted` is called before each tile to check that the upload is still needed.
         """
         # After an interruption, send nothing at first: the commit's answer says what is missing.
-        to_send: Sequence[int] = () if again else range(len(parcel.layout.tiles[parcel.fragment]))
+        to_send: Sequence[int] = () if again else range(len(upload.layout.tiles[upload.fragment]))
         for num_retries in range(TRIES + 1):  # one more, because such a pass sends no tile
             try:
-                self.send_tiles(own, parcel, to_send, wanted)
-                to_send = self._commit(own, parcel, wanted)
+                self.send_tiles(own, upload, to_send, wanted)
+                to_send = self._commit(own, upload, wanted)
                 if not to_send:
                     return
             except LinkBrokenError:
@@ -173,35 +175,35 @@ class Transport(ABC):
     def send_tiles(
         self,
         own: Connection,
-        parcel: Parcel,
+        upload: Upload,
         numbers: Sequence[int] | None = None,
         wanted: Callable[[], bool] = lambda: True,
     ) -> None:
         """Send these tiles, or all of them, without a commit."""
-        layout = parcel.layout
+        layout = upload.layout
 
         def send(connection: Connection, tile: int) -> None:
             _check(wanted)
-            lane = layout.tiles[parcel.fragment][tile].owner(layout.num_lanes)
-            body = parcel.body(tile)
+            lane = layout.tiles[upload.fragment][tile].owner(layout.num_lanes)
+            body = upload.body(tile)
 
             def put() -> Body:
-                self.put(connection, parcel.place, tile, body, lane)
+                self.put(connection, upload.place, tile, body, lane)
                 return body
 
-            self.up.measure(put, counts=_shows_speed(layout.tiles[parcel.fragment], tile))
+            self.up.measure(put, counts=_shows_speed(layout.tiles[upload.fragment], tile))
 
-        self.up.carry(own, in_lane_order(layout, parcel.fragment, numbers), send)
+        self.up.carry(own, in_lane_order(layout, upload.fragment, numbers), send)
 
-    def _commit(self, own: Connection, parcel: Parcel, wanted: Callable[[], bool]) -> Sequence[int]:
+    def _commit(self, own: Connection, upload: Upload, wanted: Callable[[], bool]) -> Sequence[int]:
         """Commit, and return the tiles that are missing."""
-        path = self.endpoint.path(f"{parcel.place}/{COMMIT}")
-        request = Request("POST", path, parcel.commit())
+        path = self.endpoint.path(f"{upload.place}/{COMMIT}")
+        request = Request("POST", path, upload.commit())
         while True:
             _check(wanted)
             answer = decoded(own.ask(request), Committed)
             if not answer.is_reading:
-                return [tile for tile in answer.missing if tile in parcel.digests]
+                return [tile for tile in answer.missing if tile in upload.digests]
             self.up.note_progress()
 
     def download(
@@ -296,7 +298,7 @@ def _shows_speed(tiles: Sequence[Tile], number: int) -> bool:
 
 def _check(wanted: Callable[[], bool]) -> None:
     if not wanted():
-        raise GivenUpError("this cut isn't needed any more")
+        raise GivenUpError("this pseudo-gradient isn't needed any more")
 
 
 def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None = None) -> list[int]:

@@ -46,9 +46,9 @@ from atoll.tensors.codecs import as_uint8, encode_range
 from atoll.tensors.fastest import FASTEST
 from atoll.tensors.merge import (
     Measured,
-    MergedWork,
+    MergedTiles,
     MergeError,
-    Work,
+    TiledPseudoGradient,
     measured,
     merged_buffers,
     momentum_after,
@@ -270,24 +270,20 @@ class Merger:
 
     def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
         fragment, chain, settings = order.fragment, order.chain, order.settings
-        held = [
-            (ingredient, self._uploads[ingredient.upload].tiles) for ingredient in order.ingredients
-        ]
+        held = [(term, self._uploads[term.upload].tiles) for term in order.terms]
         if tiles[0].is_buffer:
             (tile,) = tiles
-            terms = [
-                (arrived[tile.number].file, ingredient.buffers) for ingredient, arrived in held
-            ]
+            terms = [(arrived[tile.number].file, term.buffers) for term, arrived in held]
             new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
             writer.increment(tile, Measured(new, ()))
             return
-        works = [
-            Work(
-                [arrived[tile.number] for tile in tiles], ingredient.parameters, ingredient.is_guest
+        pseudo_gradients = [
+            TiledPseudoGradient(
+                [arrived[tile.number] for tile in tiles], term.parameters, term.is_guest
             )
-            for ingredient, arrived in held
+            for term, arrived in held
         ]
-        merged = MergedWork(FASTEST, settings.rule, tiles, works, self._multiply)
+        merged = MergedTiles(FASTEST, settings.rule, tiles, pseudo_gradients, self._multiply)
         outer = settings.outer.at(chain.version + 1)
         for index, tile in enumerate(tiles):
             momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)

@@ -33,7 +33,7 @@ class MergerSetup(Struct, frozen=True):
 
 
 class UploadId(Struct, frozen=True):
-    """A contribution, or version 0 of a fragment. The syncer never uses a number twice."""
+    """A pseudo-gradient, or version 0 of a fragment. The syncer never uses a number twice."""
 
     number: int
     fragment: int
@@ -49,7 +49,7 @@ class Checked(Struct, frozen=True):
     saved: Saved = Saved()
     """For a complete version 0."""
     codecs: frozenset[Codec] = frozenset()
-    """For a complete contribution: those of its tiles, apart from buffers."""
+    """For a complete pseudo-gradient: those of its tiles, apart from buffers."""
 
 
 class Measures(Struct, frozen=True):
@@ -63,7 +63,7 @@ class Measures(Struct, frozen=True):
     """Empty if only a sample was measured."""
 
 
-class Ingredient(Struct, frozen=True):
+class UploadTerm(Struct, frozen=True):
     """An upload, with the coefficients from `trust.Verdict`."""
 
     upload: int
@@ -78,7 +78,7 @@ class MergeOrder(Struct, frozen=True):
     fragment: int
     name: str
     chain: Chain
-    ingredients: tuple[Ingredient, ...]
+    terms: tuple[UploadTerm, ...]
     settings: MergeSettings
 
 

@@ -37,7 +37,7 @@ class StatusCollector(Collector):
         yield from self._learners()
 
     def _service(self) -> Iterator[Metric]:
-        counts, memory = self._status["counts"], self._status["contributions"]
+        counts, memory = self._status["counts"], self._status["uploads"]
         merges, merge_s = counts["merges"], counts["merge_s"]
         text = "Seconds from the end of a round until its merge is saved"
         yield SummaryMetricFamily("atoll_merge_seconds", text, merges, merge_s)
@@ -49,7 +49,7 @@ class StatusCollector(Collector):
             refused.add_metric([code], count)
         yield refused
         text = "Memory used by uploads waiting to be merged"
-        yield GaugeMetricFamily("atoll_contribution_bytes", text, memory["used_bytes"])
+        yield GaugeMetricFamily("atoll_upload_bytes", text, memory["used_bytes"])
         text = "Control connections"
         yield GaugeMetricFamily("atoll_connections", text, self._status["connections"])
         yield GaugeMetricFamily("atoll_epoch", "Epoch of this syncer", self._status["epoch"])

@@ -86,7 +86,7 @@ class Status(CoreStatus, total=False):
     tally: dict[str, Any]
     counts: dict[str, Any]
     connections: int
-    contributions: dict[str, int]
+    uploads: dict[str, int]
     merging: str
     merging_why: str
     merges_as_new: bool

@@ -41,15 +41,15 @@ DONE = "done"
 GIVEN_UP = "given-up"
 FRAGMENT = "fragments/{fragment}"
 """Which files make up a fragment's newest version. `?base=` is the version that the reader has."""
-CONTRIBUTION = "contributions/{cut}/{fragment}"
+PSEUDO_GRADIENT = "pseudo-gradients/{id}/{fragment}"
 INITIAL = "initial/{fragment}"
 COMMIT = "commit"
-"""Under a contribution or an initial fragment: says that all its tiles were sent."""
+"""Under a pseudo-gradient or an initial fragment: says that all its tiles were sent."""
 LANE = "atoll-tiles-{lane}"
 """Tiles travel on connections of their own, which the syncer hands to a merger unread. This word
 marks them: with TLS as the protocol that the client offers (ALPN), and in every path. Below it, PUT
-`contributions/{cut}/{fragment}/5` or `initial/{fragment}/5` uploads tile 5, and GET with the name
-of a file in the run's store downloads it.
+`pseudo-gradients/{id}/{fragment}/5` or `initial/{fragment}/5` uploads tile 5, and GET
+with the name of a file in the run's store downloads it.
 """
 UPLOADS = "up"
 """In a bucket, learners write their tiles below this folder (`upload_name`)."""
@@ -74,10 +74,12 @@ def is_order(path: str) -> bool:
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """The body of a commit: each tile's digest, and the fields of the cut, if it is one."""
+    """The body of a commit: each tile's digest, and the fields of the pseudo-gradient, if it is
+    one.
+    """
 
     tiles: tuple[str, ...]
-    cut: msgspec.Raw = msgspec.Raw(b"null")
+    pseudo_gradient: msgspec.Raw = msgspec.Raw(b"null")
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -92,7 +94,7 @@ class Committed(msgspec.Struct, frozen=True):
 
 def upload_name(folder: str, learner: str, place: str, tile: int) -> str:
     """The file of an uploaded tile in a bucket. `folder` is that of the learner's invite
-    (`letters.folder_of`), and `place` is `CONTRIBUTION` or `INITIAL`.
+    (`letters.folder_of`), and `place` is `PSEUDO_GRADIENT` or `INITIAL`.
     """
     return f"{UPLOADS}/{folder}/{learner}.{place.replace('/', '-')}.{tile:04d}"
 

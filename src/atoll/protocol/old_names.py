@@ -22,11 +22,14 @@ OLD_NAMES = {
     "interval": "pace",
     "needed_intervals": "paces",
     "non_iid_why": "unlike_why",
+    "pseudo_gradient": "cut",
     "step_s": "pace_s",
     "sync_interval": "period",
     "sync_interval_why": "pace",
     "sync_intervals": "periods",
+    "terms": "contributions",
     "told_interval": "told_period",
+    "uploads": "contributions",
 }
 """For today's name of a field, the one that it had in format 13."""
 

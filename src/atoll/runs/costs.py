@@ -17,8 +17,9 @@ RECEIVE_S, SERVE_S = 1.7e-9, 1.0e-9
 DECIDE_S = 0.2e-9
 """Per byte in either direction, for the syncer itself: it lets in each request for a tile."""
 STEP_S, ADD_S = 2.2e-9, 0.4e-9
-"""Per parameter merged, and per parameter and contribution. `rda` reads each contribution twice.
-The benchmark measures their sum for four learners; the split is an estimate."""
+"""Per parameter merged, and per parameter and pseudo-gradient. `rda` reads each twice. The
+benchmark measures their sum for four learners; the split is an estimate.
+"""
 START_S = 11.5e-9
 """Per parameter, to receive and store version 0 in bf16."""
 PROCESS_BYTES = 400_000_000

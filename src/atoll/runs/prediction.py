@@ -357,7 +357,7 @@ class Prediction:
 
     @property
     def waiting_bytes(self) -> int:
-        """The syncer's memory for contributions, if all learners send at once."""
+        """The syncer's memory for pseudo-gradients, if all learners send at once."""
         at_once = 1 + math.ceil(self.tau * self.P / self.first_H)
         return len(self.setup.sites) * at_once * encoded_bytes(self.uplink, self.fragment_params)
 
@@ -369,7 +369,7 @@ class Prediction:
 
     @property
     def memory_bytes(self) -> float:
-        """The syncer's memory: its processes, the state, contributions, and a merge."""
+        """The syncer's memory: its processes, the state, pseudo-gradients, and a merge."""
         state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
         merge = costs.LIFTED_BYTES * self.fragment_params if self.rule == "lifted" else 0
         return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes + merge
@@ -532,8 +532,8 @@ class Prediction:
         num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
         letters = sum(HOUR_S / max(LETTER_S, site.step_s) for site in self.setup.sites)
         polls = HOUR_S / BUCKET_POLL_S
-        # For each merge, a learner gets a call and a version, and commits its cut. Each tile is a
-        # file of its own, from every learner and from the syncer.
+        # For each merge, a learner gets a call and a version, and commits its pseudo-gradient. Each
+        # tile is a file of its own, from every learner and from the syncer.
         tiles = merges * self.fragment_tiles
         writes = letters + 3 * merges * num + max(HOUR_S, merges) + polls + (num + 1) * tiles
         reads = (polls + merges) * num + letters + (2 * num + 1) * tiles

@@ -25,7 +25,7 @@ def require(party: str, wrong: list[str]) -> None:
 
 
 def check_syncer(state: SyncerState) -> list[str]:
-    """Rounds, merges and waiting cuts fit together, and running counts are right.
+    """Rounds, merges and waiting pseudo-gradients fit together, and running counts are right.
 
     That no work is merged twice is checked in `observe/tape/checks.py`.
     """
@@ -75,11 +75,13 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
         wrong.append(f"fragment {number} would jump to version {fragment.merge.version}")
     if fragment.version < 0 and not fragment.at_rest:
         wrong.append(f"fragment {number} has a round before version 0")
-    for name, cut in fragment.fallback.items():
+    for name, pseudo_gradient in fragment.fallback.items():
         if name not in state.roster.members:
-            wrong.append(f"fragment {number} keeps a cut of a learner that is gone: {name}")
-        if cut.id.learner != name:
-            wrong.append(f"fragment {number} keeps {cut.id.learner}'s cut under {name}")
+            wrong.append(
+                f"fragment {number} keeps a pseudo-gradient of a learner that is gone: {name}"
+            )
+        if pseudo_gradient.id.learner != name:
+            wrong.append(f"fragment {number} keeps {pseudo_gradient.id} under {name}")
     for name, mark in fragment.marks.items():
         if mark.version > fragment.version:
             wrong.append(f"fragment {number} has a mark from the future: {name}")
@@ -87,9 +89,11 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
     if round is not None:
         twice = fragment.fallback.keys() & round.arrived.keys()
         if twice:
-            wrong.append(f"fragment {number} has two cuts of {sorted(twice)}")
+            wrong.append(f"fragment {number} has two pseudo-gradients of {sorted(twice)}")
         tokens = 0
-        for name in round.arrived:  # a round counts what it expected, not what the cut has
+        for (
+            name
+        ) in round.arrived:  # a round counts what it expected, not what the pseudo-gradient has
             tokens += round.expected[name]
         if tokens != round.arrived_tokens or round.missing.keys() & round.arrived.keys():
             wrong.append(f"the round of fragment {number} miscounts what arrived")

@@ -74,11 +74,13 @@ class Trainers(Payload):
         """See `Payload`."""
         return self._job.step_tokens[learner]
 
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+    def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
         """See `Payload`."""
-        for work in order.contributions:
-            self.merged_steps[work.cut.id.learner, order.fragment] += work.cut.steps
-        return super().merge(order, contributions)
+        for term in order.terms:
+            self.merged_steps[term.pseudo_gradient.id.learner, order.fragment] += (
+                term.pseudo_gradient.steps
+            )
+        return super().merge(order, bodies)
 
 
 class PlayedJob:
@@ -126,7 +128,7 @@ class PlayedJob:
         if not isinstance(event, Arrived):
             return
         state = self.world.syncer.core.state
-        round, link = state.fragments[event.cut.fragment].round, state.interval.link
+        round, link = state.fragments[event.pseudo_gradient.fragment].round, state.interval.link
         is_passing = state.interval.is_awaiting or (link is not None and link.is_catching_up)
         if not (is_passing and self.interval.steps):
             self.interval, self.tau = state.interval, round.tau if round else self.tau

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, digest_of_weights
+from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.lease_reader import LeaseReader
 from atoll.core.learner.state import JOINING, OVER, READING, TRAINING
@@ -176,11 +176,11 @@ class LearnerNode:
                 self.cuts.pop(effect.fragment, None)
                 self.installs.pop(effect.fragment, None)
             case fx.Upload():
-                self._upload(effect.cut)
+                self._upload(effect.pseudo_gradient)
             case fx.Fetch():
                 self._fetch(effect)
             case fx.Forget():
-                self.world.payload.forget(self.name, effect.fragment, effect.cut.number)
+                self.world.payload.forget(self.name, effect.fragment, effect.pseudo_gradient.number)
             case fx.Connect():
                 self._connect()
             case fx.UploadInitial():
@@ -367,20 +367,20 @@ class LearnerNode:
         """Whether this connection is gone, so that its transfers fail."""
         return not connection or self.connection != connection
 
-    def _upload(self, cut: Cut) -> None:
-        self._check_base(cut.fragment)
-        body = self.world.payload.upload(cut)
+    def _upload(self, pseudo_gradient: PseudoGradient) -> None:
+        self._check_base(pseudo_gradient.fragment)
+        body = self.world.payload.upload(pseudo_gradient)
         defect, self.next_defect = self.next_defect, ""
-        size = self.world.run.coding_sizes.get(cut.coding, 1.0)
-        took_s = self._send_up(round(size * self.sizes.contribution_bytes(cut.fragment)))
+        size = self.world.run.coding_sizes.get(pseudo_gradient.coding, 1.0)
+        took_s = self._send_up(round(size * self.sizes.upload_bytes(pseudo_gradient.fragment)))
         connection = self.connection
 
         def done() -> None:
             if self.is_cut_off(connection):
-                self.tell(ev.UploadFailed(cut.id, "the connection broke", final=False))
+                self.tell(ev.UploadFailed(pseudo_gradient.id, "the connection broke", final=False))
                 return
-            self.world.syncer.contribute(cut, body, defect)
-            self.tell(ev.Uploaded(cut.id))
+            self.world.syncer.contribute(pseudo_gradient, body, defect)
+            self.tell(ev.Uploaded(pseudo_gradient.id))
 
         self._after(self.island.coding_s + took_s, done)
 

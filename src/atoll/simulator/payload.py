@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from atoll.core.effects import InstallOrder, Merge
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
 
@@ -40,8 +40,8 @@ class Payload:
     def cut(self, learner: str, fragment: int, number: int) -> None:
         """Copy a fragment as it is now."""
 
-    def upload(self, cut: Cut) -> bytes:
-        """The encoded difference of a cut."""
+    def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
+        """An encoded pseudo-gradient."""
         return b""
 
     def fetch(self, learner: str, fragment: int, version: int) -> None:
@@ -51,12 +51,12 @@ class Payload:
         """Install a version in the learner's model."""
 
     def forget(self, learner: str, fragment: int, number: int) -> None:
-        """The copies for a cut are no longer needed."""
+        """The copies for a pseudo-gradient are no longer needed."""
 
     def initial(self, learner: str, fragment: int) -> str:
         """Take version 0 of a fragment from this learner. Returns its digest."""
         return f"{fragment}:0"
 
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+    def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
         """Merge and publish. Returns the digest of the new version."""
         return f"{order.fragment}:{order.version}"

@@ -1,6 +1,6 @@
 """A simulated syncer: the driver of its core, and its disk.
 
-The snapshot and the log survive `kill`. Everything else, such as contributions, is lost.
+The snapshot and the log survive `kill`. Everything else, such as pseudo-gradients, is lost.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.core.syncer.core import SyncerCore
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ SNAPSHOT_EVERY = 20
 
 
 class SyncerNode:
-    """The syncer's core, its log on disk, and the contributions in its memory."""
+    """The syncer's core, its log on disk, and the pseudo-gradients in its memory."""
 
     name = "syncer"
 
@@ -37,7 +37,7 @@ class SyncerNode:
         self.core = SyncerCore(world.settings, world.run)
         self.kept = self.core.durable()
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
-        self.contributions: dict[str, bytes] = {}
+        self.bodies: dict[str, bytes] = {}
         self._busy_until_s = 0.0
 
     # ------------------------------------------------------------ driving the core
@@ -59,7 +59,7 @@ class SyncerNode:
             case fx.Persist():
                 self._persist(effect)
             case fx.Discard():
-                self.contributions.pop(f"{effect.cut}/{effect.fragment}", None)
+                self.bodies.pop(f"{effect.pseudo_gradient}/{effect.fragment}", None)
             case fx.Close():
                 node = self.world.learners[effect.learner]
                 if node.core.state.process == effect.process:
@@ -67,11 +67,11 @@ class SyncerNode:
             case _:
                 assert isinstance(effect, fx.Note | fx.Refuse), effect
 
-    def contribute(self, cut: Cut, body: bytes, defect: str) -> None:
-        """The bytes of a cut have arrived."""
+    def contribute(self, pseudo_gradient: PseudoGradient, body: bytes, defect: str) -> None:
+        """The bytes of a pseudo-gradient have arrived."""
         if self.alive:
-            self.contributions.setdefault(_key(cut), body)
-            self.tell(ev.Arrived(cut, defect))
+            self.bodies.setdefault(_key(pseudo_gradient), body)
+            self.tell(ev.Arrived(pseudo_gradient, defect))
 
     def initial(self, fragment: int, digest: str) -> None:
         """Version 0 of a fragment has arrived. Write it to disk."""
@@ -93,7 +93,8 @@ class SyncerNode:
                 self.tell(failed)
                 return
             bodies = {
-                _key(p.cut): self.contributions.get(_key(p.cut), b"") for p in order.contributions
+                _key(p.pseudo_gradient): self.bodies.get(_key(p.pseudo_gradient), b"")
+                for p in order.terms
             }
             digest = self.world.payload.merge(order, bodies)
             self._durable(ev.MergeRecovered(order, digest))
@@ -111,8 +112,8 @@ class SyncerNode:
             self._after(half_s, lambda: report(merged))
 
         def report(merged: ev.Merged) -> None:
-            for contribution in order.contributions:
-                self.contributions.pop(_key(contribution.cut), None)
+            for term in order.terms:
+                self.bodies.pop(_key(term.pseudo_gradient), None)
             self.tell(merged)
 
         self._after(self._busy_until_s - now_s + half_s, durable)
@@ -154,7 +155,7 @@ class SyncerNode:
         self.alive = True
         self.process_number += 1
         self.epoch += 1
-        self.contributions = {}
+        self.bodies = {}
         self.core = SyncerCore.restore(self.world.settings, self.world.run, self.kept)
         for entry in self.log:
             self.tell(entry)
@@ -171,5 +172,5 @@ class SyncerNode:
         self.world.clock.after(delay_s, run)
 
 
-def _key(cut: Cut) -> str:
-    return f"{cut.id}/{cut.fragment}"
+def _key(pseudo_gradient: PseudoGradient) -> str:
+    return f"{pseudo_gradient.id}/{pseudo_gradient.fragment}"

@@ -20,7 +20,7 @@ from atoll.tensors.tiles import bytes_of, tiles_of
 
 @dataclass(frozen=True, slots=True)
 class BodySizes:
-    """Bytes of a contribution, an increment, a full copy and version 0, by fragment."""
+    """Bytes of a pseudo-gradient, an increment, a full copy and version 0, by fragment."""
 
     up: tuple[int, ...] = ()
     down: tuple[int, ...] = ()
@@ -28,8 +28,8 @@ class BodySizes:
     initial: tuple[int, ...] = ()
     """Without these, version 0 is as large as any full copy."""
 
-    def contribution_bytes(self, fragment: int) -> int:
-        """Bytes that a learner sends for one cut."""
+    def upload_bytes(self, fragment: int) -> int:
+        """Bytes that a learner sends for one pseudo-gradient."""
         return self.up[fragment] if self.up else 0
 
     def news_bytes(

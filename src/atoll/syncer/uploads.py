@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.core.reasons import Reason
 from atoll.merger.orders import UploadId
 from atoll.protocol.constants import Committed
@@ -26,8 +26,8 @@ from atoll.syncer import Refusal
 FATES_KEPT = 4096
 MERGED = Reason("merged")
 
-UploadKey = tuple[CutId, int]
-"""A cut, and the fragment's number."""
+UploadKey = tuple[PseudoGradientId, int]
+"""A pseudo-gradient, and the fragment's number."""
 
 
 @dataclass(eq=False)
@@ -47,7 +47,7 @@ class Reserved:
     sealed: bool = False
 
     @property
-    def cut(self) -> CutId:
+    def pseudo_gradient(self) -> PseudoGradientId:
         return self.key[0]
 
     @property
@@ -74,23 +74,28 @@ class Uploads:
 
     def open(self, key: UploadKey, num_bytes: int, guest: str = "", into: str = "") -> Reserved:
         """Reserve memory for a new upload. It replaces unfinished uploads of that learner's older
-        cuts of the same fragment. Raises Refusal if there is no room. `guest` is the name on the
-        invite. For `into`, see `UploadId`.
+        pseudo-gradients of the same fragment. Raises Refusal if there is no room. `guest` is the
+        name on the invite. For `into`, see `UploadId`.
         """
-        cut, fragment = key
+        pseudo_gradient, fragment = key
         unfinished = [
-            other.cut
+            other.pseudo_gradient
             for other in self._by_key.values()
             if not other.sealed
-            and (other.cut.learner, other.upload.fragment) == (cut.learner, fragment)
+            and (other.pseudo_gradient.learner, other.upload.fragment)
+            == (pseudo_gradient.learner, fragment)
         ]
-        # Otherwise cuts sent in descending order would pile up. Learners send two at most.
-        if len([other for other in unfinished if _order(other) > _order(cut)]) >= 2:
-            raise Refusal(409, "replaced", "a newer cut has replaced it")
+        # Otherwise pseudo-gradients sent in descending order would pile up. Learners send two at
+        # most.
+        if len([other for other in unfinished if _order(other) > _order(pseudo_gradient)]) >= 2:
+            raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
         for other in unfinished:
-            if _order(other) < _order(cut):
-                self.drop((other, fragment), Reason("replaced", f"its site is now sending {cut}"))
-        owner, is_guest = guest or cut.learner, bool(guest)
+            if _order(other) < _order(pseudo_gradient):
+                self.drop(
+                    (other, fragment),
+                    Reason("replaced", f"its site is now sending {pseudo_gradient}"),
+                )
+        owner, is_guest = guest or pseudo_gradient.learner, bool(guest)
         self._check_share(owner, is_guest, num_bytes)
         if not is_guest:
             self._evict_guests(num_bytes)
@@ -149,7 +154,7 @@ class Uploads:
     def drop_unfinished(self, name: str) -> None:
         """Drop the unfinished uploads of a revoked learner or invite."""
         for key, reserved in list(self._by_key.items()):
-            if not reserved.sealed and name in (reserved.owner, reserved.cut.learner):
+            if not reserved.sealed and name in (reserved.owner, reserved.pseudo_gradient.learner):
                 self.drop(key)
 
     def drop_initial(self, fragment: int) -> None:
@@ -185,5 +190,5 @@ class Uploads:
         }
 
 
-def _order(cut: CutId) -> tuple[int, int]:
-    return cut.incarnation, cut.number
+def _order(id: PseudoGradientId) -> tuple[int, int]:
+    return id.incarnation, id.number

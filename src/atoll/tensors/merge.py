@@ -1,15 +1,15 @@
 """The arithmetic of a merge, a few tiles at a time. It keeps no state and does no I/O.
 
-    each contribution arrives     `measured`      its squared norm, tensor by tensor
-    the round has closed          `products`      how the contributions agree; see `trust.py`
-    trust has given coefficients  `MergedWork`    the merge rule, then the outer step
+    each pseudo-gradient arrives  `measured`      its squared norm, tensor by tensor
+    the round has closed          `products`      how the pseudo-gradients agree; see `trust.py`
+    trust has given coefficients  `MergedTiles`   the merge rule, then the outer step
 
 The rules are these.
 
-* `mean`: the sum of the contributions, each times its coefficient.
+* `mean`: the sum of the pseudo-gradients, each times its coefficient.
 * `lifted`: the mean, with each matrix and embedding made about equally strong in all directions
-  (`isotropic.py`), but no longer than the contributions are on average.
-* `rda`, the paper's radial-directional average: for each tensor, the mean of the contributions'
+  (`isotropic.py`), but no longer than the pseudo-gradients are on average.
+* `rda`, the paper's radial-directional average: for each tensor, the mean of the pseudo-gradients'
   lengths, in the mean of their directions. Two orthogonal changes of length 1 give length 1, where
   the mean has 0.71. So the outer learning rate doesn't depend on the number of learners.
   Embeddings get the mean.
@@ -41,7 +41,7 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN, HEADER_BYTES, SAMPLES, Tile, TileSpan
 
 STRIP_NUMEL = 1 << 16
-"""Contributions are compared this many values at a time."""
+"""Pseudo-gradients are compared this many values at a time."""
 FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
 """Larger increments are refused. Nobody adds them to the values here, where that could overflow."""
@@ -60,8 +60,8 @@ class Measured:
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """One contribution to a group of tiles."""
+class TiledPseudoGradient:
+    """One pseudo-gradient in a group of tiles."""
 
     tiles: Sequence[Measured]
     coefficient: float
@@ -116,7 +116,7 @@ class _PlacedSpan(NamedTuple):
     span: TileSpan
 
 
-class MergedWork:
+class MergedTiles:
     """The merged work for a group of tiles, by one of the rules. `step_` then takes the outer step
     for each of them.
     """
@@ -126,11 +126,13 @@ class MergedWork:
         kernels: Kernels,
         rule: Rule,
         tiles: Sequence[Tile],
-        works: Sequence[Work],
+        pseudo_gradients: Sequence[TiledPseudoGradient],
         map_strips: Map = map,
     ):
         self._kernels, self._tiles = kernels, tiles
-        self._works = [work for work in works if work.coefficient]
+        self._pseudo_gradients = [
+            pseudo_gradient for pseudo_gradient in pseudo_gradients if pseudo_gradient.coefficient
+        ]
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._whole: list[TileFile] = []
@@ -166,33 +168,44 @@ class MergedWork:
         return found
 
     def _terms(self, index: int, factors: Sequence[float] | None = None) -> list[Term]:
-        factors = factors or [work.coefficient for work in self._works]
-        pairs = zip(self._works, factors, strict=True)
-        return [(work.tiles[index].file, factor) for work, factor in pairs if factor]
+        factors = factors or [
+            pseudo_gradient.coefficient for pseudo_gradient in self._pseudo_gradients
+        ]
+        pairs = zip(self._pseudo_gradients, factors, strict=True)
+        return [
+            (pseudo_gradient.tiles[index].file, factor)
+            for pseudo_gradient, factor in pairs
+            if factor
+        ]
 
-    def _length(self, work: Work, piece: Piece) -> float:
-        return sqrt(fsum(work.tiles[at.tile].squares[at.number] for at in self._spans[piece]))
+    def _length(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
+        return sqrt(
+            fsum(pseudo_gradient.tiles[at.tile].squares[at.number] for at in self._spans[piece])
+        )
 
     def _shorten_(self, values: Tensor, piece: Piece) -> None:
         """The limit has the same coefficients as the mean, so late work counts as much as any."""
-        limit = fsum(work.coefficient * self._length(work, piece) for work in self._works)
+        limit = fsum(
+            pseudo_gradient.coefficient * self._length(pseudo_gradient, piece)
+            for pseudo_gradient in self._pseudo_gradients
+        )
         parts = torch.split(values, STRIP_NUMEL)
         length = sqrt(fsum(float(part.double().square_().sum()) for part in parts))
         if length > limit:
             values *= limit / length
 
     def _radial(self, piece: Piece) -> list[float]:
-        """The factors for which the sum of the contributions is their RDA.
+        """The factors for which the sum of the pseudo-gradients is their RDA.
 
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
         """
         spans, length, factors = self._spans[piece], 0.0, []
-        for work in self._works:
-            norm = self._length(work, piece)
-            if norm > 1e-30 and not work.is_guest:
-                factors.append(work.coefficient / norm)
-                length += work.coefficient * norm
+        for pseudo_gradient in self._pseudo_gradients:
+            norm = self._length(pseudo_gradient, piece)
+            if norm > 1e-30 and not pseudo_gradient.is_guest:
+                factors.append(pseudo_gradient.coefficient / norm)
+                length += pseudo_gradient.coefficient * norm
             else:
                 factors.append(0.0)
         squares = 0.0
@@ -204,8 +217,11 @@ class MergedWork:
                 squares += float(direction @ direction)
         # Opposite changes have no direction, only rounding errors. They give no change.
         stretch = length / squares**0.5 if squares > 1e-10 else 0.0
-        pairs = zip(self._works, factors, strict=True)
-        return [work.coefficient if work.is_guest else factor * stretch for work, factor in pairs]
+        pairs = zip(self._pseudo_gradients, factors, strict=True)
+        return [
+            pseudo_gradient.coefficient if pseudo_gradient.is_guest else factor * stretch
+            for pseudo_gradient, factor in pairs
+        ]
 
     def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_strips: Map) -> list[TileFile]:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]

@@ -31,7 +31,7 @@ def codec_of(coding: Coding, usual: Codec) -> Codec:
 
 
 def uplink_codecs(usual: Codec) -> list[Codec]:
-    """The codecs in which a cut may arrive, the largest first."""
+    """The codecs in which a pseudo-gradient may arrive, the largest first."""
     return [usual, "int2"] if usual == "int4" else [usual]
 
 

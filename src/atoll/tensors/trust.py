@@ -1,20 +1,21 @@
-"""Limits what a single learner can do to the model, by comparing its work with that of the others.
+"""Limits what one learner can do to the model, by comparing its pseudo-gradient with the others.
 
-Nobody can tell whether a displacement is good. But honest ones have about the same *strength*
+Nobody can tell whether a pseudo-gradient is good. But honest ones have about the same *strength*
 (their norm), and they *agree*: each has a positive cosine with the sum of the others. "Usual" means
 the median in this merge. `judge` never sees a tensor, only a few `Sums` that a merger has measured.
 It applies these rules in order:
 
-1. Work that is ten times as strong as usual comes from a broken device or loop. It is left out.
-2. Work that changes almost nothing is left out, so that it doesn't dilute the others. That happens
+1. A pseudo-gradient that is ten times as strong as usual comes from a broken device or loop. It is
+   left out.
+2. One that changes almost nothing is left out, so that it doesn't dilute the others. That happens
    in reinforcement learning, at a site where all answers get the same reward.
-3. Work that points in the opposite direction to the others' work is left out, if there are at least
-   three learners.
+3. One that points in the opposite direction to the others is left out, if there are at least three
+   learners.
 4. More tokens mean less noise, so a learner that claims many more tokens than the others needs at
    least half the usual agreement. Otherwise it only gets the usual weight.
-5. Work that is stronger than usual is scaled down, unless one of these explains it:
+5. A pseudo-gradient that is stronger than usual is scaled down, unless one of these explains it:
    - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 is then
-     scaled down to 1. But the work of a learner that is 20 times as fast, with strength 8 and a
+     scaled down to 1. But that of a learner that is 20 times as fast, with strength 8 and a
      cosine of 0.4, counts in full.
    - That strength is usual in the model as a whole. The embeddings of rare tokens hardly change,
      until a learner encounters one of those tokens.
@@ -23,9 +24,9 @@ It applies these rules in order:
 
 So a trusted learner that sends nonsense only changes the model by about its share.
 
-If the sites' data is non-IID (`core/syncer/shares.py`), honest work does oppose that of the others.
-Rule 3 is then off, and rule 5 only applies to work that is still too strong after the core has
-scaled it.
+If the sites' data is non-IID (`core/syncer/shares.py`), honest pseudo-gradients do oppose each
+other. Rule 3 is then off, and rule 5 only applies to those that are still too strong after the core
+has scaled them.
 
 These rules handle accidents, and only trusted learners take part in them. **Guests**
 (`core/syncer/guests.py`) may lie on purpose, and in any number. So each is compared with the
@@ -96,7 +97,7 @@ MIN_LEARNERS = 3
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What the core knows about a contribution. `name` is its cut's ID."""
+    """What the core knows about a pseudo-gradient. `name` is its pseudo-gradient's ID."""
 
     name: str
     weight: float
@@ -110,24 +111,24 @@ class Claim:
 
     @property
     def learner(self) -> str:
-        """The learner's name, which is the first part of the cut's ID."""
+        """The learner's name, which is the first part of the pseudo-gradient's ID."""
         return self.name.partition(".")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Sums:
-    """What was measured of a merge's contributions, in the order of their claims. Buffers are not
-    measured.
+    """What was measured of a merge's pseudo-gradients, in the order of their claims. Buffers are
+    not measured.
     """
 
     squares: tuple[float, ...]
-    """Each contribution's exact squared norm. It may be infinite."""
+    """Each pseudo-gradient's exact squared norm. It may be infinite."""
     products: tuple[tuple[float, ...], ...]
     """The inner product of every pair, and of each with itself, over a sample of the fragment. If
     the merge has a guest, the sample must be the whole fragment: a liar could hide in the rest.
     """
     peaks: tuple[float, ...]
-    """Each contribution's largest absolute value. Only needed if the merge has a guest."""
+    """Each pseudo-gradient's largest absolute value. Only needed if the merge has a guest."""
     parameter_squares: float
     momentum_squares: float
     """The squared norms of the parameters and of the outer momentum. Estimates will do."""
@@ -135,8 +136,8 @@ class Sums:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A coefficient for each contribution, in the order of the claims. Skip a contribution whose
-    coefficient is 0, because its values may overflow. All coefficients may be 0.
+    """A coefficient for each pseudo-gradient, in the order of the claims. Skip a pseudo-gradient
+    whose coefficient is 0, because its values may overflow. All coefficients may be 0.
     """
 
     parameters: tuple[float, ...]
@@ -144,7 +145,7 @@ class Verdict:
     buffers: tuple[float, ...]
     """The new buffers are old + sum(coefficient * (sent - old))."""
     outliers: tuple[str, ...] = ()
-    """The contributions that broke a rule, and were left out or given less influence."""
+    """The pseudo-gradients that broke a rule, and were left out or given less influence."""
     cosines: tuple[tuple[str, float], ...] = field(default=(), compare=False)
     """For the other trusted learners, the cosine between their work and that of the rest."""
 
@@ -199,8 +200,8 @@ def judge(
     history: WorkHistory,
     outer: OuterSettings,
 ) -> Verdict:
-    """Decide how much of each contribution to merge, and note this merge in `history`. `outer` has
-    the settings for this version.
+    """Decide how much of each pseudo-gradient to merge, and note this merge in `history`. `outer`
+    has the settings for this version.
     """
     rows = {claim.name: row for row, claim in enumerate(claims)}
     trusted = [claim for claim in claims if not claim.is_guest]
@@ -289,7 +290,7 @@ def _judge_trusted(
     history: WorkHistory,
     outer: OuterSettings,
 ) -> tuple[list[Claim], tuple[str, ...]]:
-    """The trusted contributions to merge, and the names of those that broke a rule."""
+    """The trusted pseudo-gradients to merge, and the names of those that broke a rule."""
     if not claims:
         return [], ()
     typical = history.typical(numel)
@@ -348,7 +349,7 @@ def _judge_trusted(
 
 
 def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
-    """The cosine between each contribution and the sum of the others, after those that are too
+    """The cosine between each pseudo-gradient and the sum of the others, after those that are too
     strong were scaled down.
     """
     scales = [min(1.0, usual / size) if size else 0.0 for size in strengths]
@@ -366,7 +367,7 @@ def _agreements(products: list[list[float]], strengths: list[float], usual: floa
 def _far_too_strong(
     claims: Sequence[Claim], sizes: dict[str, float], sums: Sums, typical: float
 ) -> tuple[str, ...]:
-    """Contributions that break rule 1: they are much stronger than the others and than earlier
+    """Pseudo-gradients that break rule 1: they are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
     per_round = {claim.name: sizes[claim.learner] / max(1.0, claim.rounds) for claim in claims}

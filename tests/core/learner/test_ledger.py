@@ -8,32 +8,37 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.ledger import FragmentLedger
 
 
-def take(ledger: FragmentLedger, number: int, step: int) -> Cut:
-    """Take a cut at this step. Every step has ten tokens."""
-    return ledger.cut(CutId("a", 1, number), 0, 0, 1, step, 10 * step)
+def take(ledger: FragmentLedger, number: int, step: int) -> PseudoGradient:
+    """Take a pseudo-gradient at this step. Every step has ten tokens."""
+    return ledger.cut(PseudoGradientId("a", 1, number), 0, 0, 1, step, 10 * step)
 
 
-def test_cut_has_all_work_since_the_origin() -> None:
+def test_pseudo_gradient_has_all_work_since_the_origin() -> None:
     ledger = FragmentLedger()
-    cut = take(ledger, 1, 4)
-    assert (cut.first_token, cut.end_token, cut.steps, cut.tokens) == (0, 40, 4, 40)
+    pseudo_gradient = take(ledger, 1, 4)
+    assert (
+        pseudo_gradient.first_token,
+        pseudo_gradient.end_token,
+        pseudo_gradient.steps,
+        pseudo_gradient.tokens,
+    ) == (0, 40, 4, 40)
     assert (ledger.in_flight, ledger.open(70)) == (40, 30)
 
 
-def test_only_work_after_a_merged_cut_is_open() -> None:
+def test_only_work_after_a_merged_pseudo_gradient_is_open() -> None:
     ledger = FragmentLedger()
-    cut = take(ledger, 1, 4)
-    assert ledger.merge(1) == [cut]
+    pseudo_gradient = take(ledger, 1, 4)
+    assert ledger.merge(1) == [pseudo_gradient]
     assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
     later = take(ledger, 2, 7)
     assert (later.first_token, later.steps) == (40, 3)
 
 
-def test_work_of_a_dropped_cut_is_in_the_next_one() -> None:
+def test_work_of_a_dropped_pseudo_gradient_is_in_the_next_one() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     assert ledger.drop(1, "late") is not None
@@ -41,7 +46,7 @@ def test_work_of_a_dropped_cut_is_in_the_next_one() -> None:
     assert take(ledger, 2, 7).tokens == 70
 
 
-def test_cut_in_flight_can_still_be_merged_after_the_rest_was_given_up() -> None:
+def test_pseudo_gradient_in_flight_can_still_be_merged_after_the_rest_was_given_up() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     ledger.give_up(7, 70, "unmerged")
@@ -51,7 +56,7 @@ def test_cut_in_flight_can_still_be_merged_after_the_rest_was_given_up() -> None
     assert ledger.balance(90) == 0
 
 
-def test_cut_in_flight_is_lost_if_dropped_after_the_rest_was_given_up() -> None:
+def test_pseudo_gradient_in_flight_is_lost_if_dropped_after_the_rest_was_given_up() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     ledger.give_up(7, 70, "unmerged")
@@ -59,25 +64,25 @@ def test_cut_in_flight_is_lost_if_dropped_after_the_rest_was_given_up() -> None:
     assert ledger.dropped == {"unmerged": 30, "stale": 40}
 
 
-def test_older_cut_within_a_merged_one_is_counted_once() -> None:
+def test_older_pseudo_gradient_within_a_merged_one_is_counted_once() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     take(ledger, 2, 7)
     settled = ledger.merge(2)
-    assert [cut.id.number for cut in settled] == [1, 2]
+    assert [pseudo_gradient.id.number for pseudo_gradient in settled] == [1, 2]
     assert (ledger.merged, ledger.dropped, ledger.balance(80)) == (70, {}, 0)
 
 
-def test_newer_cut_is_void_if_the_older_one_was_merged() -> None:
+def test_newer_pseudo_gradient_is_void_if_the_older_one_was_merged() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     take(ledger, 2, 7)
     settled = ledger.merge(1)
-    assert [cut.id.number for cut in settled] == [1, 2]
+    assert [pseudo_gradient.id.number for pseudo_gradient in settled] == [1, 2]
     assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
 
 
-def test_only_outstanding_cuts_can_be_merged() -> None:
+def test_only_outstanding_pseudo_gradients_can_be_merged() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     ledger.drop(1, "late")
@@ -94,7 +99,7 @@ class Tokens:
     """A simple model of the ledger that stores the fate of every token."""
 
     fate: list[str] = field(default_factory=list)
-    cuts: dict[int, tuple[int, int]] = field(default_factory=dict)
+    pseudo_gradients: dict[int, tuple[int, int]] = field(default_factory=dict)
     origin: int = 0
 
     def settle(self, first: int, end: int, fate: str) -> None:
@@ -103,18 +108,20 @@ class Tokens:
                 self.fate[token] = fate
 
     def lost(self, code: str) -> None:
-        """Give this fate to all tokens before the origin that have none and are in no cut."""
+        """Give this fate to all tokens before the origin that have none and are in no
+        pseudo-gradient.
+        """
         for token in range(self.origin):
-            held = any(first <= token < end for first, end in self.cuts.values())
+            held = any(first <= token < end for first, end in self.pseudo_gradients.values())
             if not self.fate[token] and not held:
                 self.fate[token] = code
 
     def merge(self, number: int) -> None:
-        first, end = self.cuts[number]
+        first, end = self.pseudo_gradients[number]
         self.settle(first, end, "merged")
         if first >= self.origin:
             self.origin = end
-        self.cuts.clear()
+        self.pseudo_gradients.clear()
         self.lost("replaced")
 
     def give_up(self) -> None:
@@ -127,7 +134,9 @@ class Tokens:
 
 ACTIONS = st.lists(
     st.tuples(
-        st.sampled_from(["step", "step", "cut", "cut", "merge", "drop", "give_up"]),
+        st.sampled_from(
+            ["step", "step", "pseudo_gradient", "pseudo_gradient", "merge", "drop", "give_up"]
+        ),
         st.integers(0, 3),
     ),
     max_size=40,
@@ -141,21 +150,27 @@ def test_ledger_agrees_with_a_list_of_all_tokens(
 ) -> None:
     ledger, tokens, number = FragmentLedger(), Tokens(), 0
     for action, choice in actions:
-        open_cuts = [cut.id.number for cut in ledger.outstanding]
-        chosen = open_cuts[choice % len(open_cuts)] if open_cuts else 0
+        open_pseudo_gradients = [
+            pseudo_gradient.id.number for pseudo_gradient in ledger.outstanding
+        ]
+        chosen = (
+            open_pseudo_gradients[choice % len(open_pseudo_gradients)]
+            if open_pseudo_gradients
+            else 0
+        )
         step = len(tokens.fate)
         if action == "step":
             tokens.fate.append("")
-        elif action == "cut" and step > ledger.origin:
+        elif action == "pseudo_gradient" and step > ledger.origin:
             number += 1
-            ledger.cut(CutId("a", 1, number), 0, 0, 1, step, step)
-            tokens.cuts[number] = (tokens.origin, step)
+            ledger.cut(PseudoGradientId("a", 1, number), 0, 0, 1, step, step)
+            tokens.pseudo_gradients[number] = (tokens.origin, step)
         elif action == "merge" and chosen:
             ledger.merge(chosen)
             tokens.merge(chosen)
         elif action == "drop" and chosen:
             ledger.drop(chosen, "late")
-            del tokens.cuts[chosen]
+            del tokens.pseudo_gradients[chosen]
             tokens.lost("late")
         elif action == "give_up":
             ledger.give_up(step, step, "unmerged")
@@ -172,7 +187,7 @@ def compare(ledger: FragmentLedger, tokens: Tokens) -> None:
     in_cuts = [
         token
         for token in range(position)
-        if any(first <= token < end for first, end in tokens.cuts.values())
+        if any(first <= token < end for first, end in tokens.pseudo_gradients.values())
     ]
     assert ledger.in_flight == len(in_cuts)
     assert ledger.open(position) == tokens.count("") - len(in_cuts)

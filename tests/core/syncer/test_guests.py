@@ -42,10 +42,10 @@ class Run:
 
     def _record(self, party: str, now_s: float, event: object, effects: list[fx.Effect]) -> None:
         for merge in (each for each in effects if isinstance(each, fx.Merge)):
-            whole = sum(part.weight for part in merge.contributions)
-            for part in merge.contributions:
-                self.influence[part.cut.id.learner] += part.weight / whole * part.scale
-                self.weights[part.cut.id.learner] = part.weight
+            whole = sum(part.weight for part in merge.terms)
+            for part in merge.terms:
+                self.influence[part.pseudo_gradient.id.learner] += part.weight / whole * part.scale
+                self.weights[part.pseudo_gradient.id.learner] = part.weight
 
     def merged_of(self, name: str) -> float:
         """The share of its settled work that was merged."""
@@ -171,7 +171,7 @@ def test_nothing_is_merged_without_a_trusted_learner(fault: str) -> None:
     a, parts = run.world.learners["a"], list[set[str]]()
     run.world.recorders.append(
         lambda *told: parts.extend(
-            {p.cut.id.learner for p in each.contributions}
+            {p.pseudo_gradient.id.learner for p in each.terms}
             for each in told[-1]
             if isinstance(each, fx.Merge)
         )

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import Standing
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
@@ -464,7 +464,7 @@ def test_huge_token_count_in_a_report_does_not_end_the_run() -> None:
     assert syncer.core.state.trained < 100_000, "the claim isn't shown as trained either"
 
 
-def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
+def test_pseudo_gradient_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
     syncer = HandSyncer("a", "b", run={"budget_tokens": 100_000})
     syncer.round("a")
     syncer.steps(4)
@@ -475,7 +475,7 @@ def test_cut_with_far_too_many_tokens_is_dropped_with_the_reason() -> None:
     assert "not a running total" in dropped.sentence
     syncer.arrive("a")
     syncer.close()
-    assert [part.cut.id.learner for part in syncer.fragment().merge.contributions] == ["a"]
+    assert [part.pseudo_gradient.id.learner for part in syncer.fragment().merge.terms] == ["a"]
 
 
 def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
@@ -487,7 +487,7 @@ def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
     assert syncer.merged_names() == ["a", "b"]
 
 
-def test_large_cut_is_accepted_after_a_long_outage_but_not_from_a_new_learner() -> None:
+def test_large_pseudo_gradient_is_accepted_after_a_long_outage_but_not_from_a_new_learner() -> None:
     syncer = HandSyncer("a", "b", run={"patience_s": 1e6})  # nothing is merged meanwhile
     syncer.round("a", "b")
     syncer.lose("b")
@@ -512,7 +512,7 @@ def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
     assert [code for _, code in fates_in(syncer.out)] == ["miscounted"]
     syncer.leave("b")
     syncer.close()
-    assert [part.cut.id.learner for part in syncer.round("a").contributions] == ["a"]
+    assert [part.pseudo_gradient.id.learner for part in syncer.round("a").terms] == ["a"]
 
 
 # ---------------------------------------------------------------- after the end
@@ -785,8 +785,8 @@ GARBAGE = [
     {"incarnation": 99},
     {"step_age_s": float("nan")},
     {"step_age_s": -1.0},
-    {"sent": (Cut(CutId("a", 1, 1), 4, 0, 0, 1, 1, 0, 1),)},
-    {"sent": (Cut(CutId("b", 1, 1), 0, 0, 0, 1, 1, 0, 1),)},
+    {"sent": (PseudoGradient(PseudoGradientId("a", 1, 1), 4, 0, 0, 1, 1, 0, 1),)},
+    {"sent": (PseudoGradient(PseudoGradientId("b", 1, 1), 0, 0, 0, 1, 1, 0, 1),)},
     {"incarnation": 99, "leaving": "left"},
     {"name": "nobody", "leaving": "left"},
     {"incarnation": 99, "ahead": 2},
@@ -863,7 +863,7 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
         (6, ev.Tick()),
         (6, ev.Persisted(record)),
         (4, stands if dice.random() < 0.5 else Standing(name, process, LAYOUT, number)),
-        (1, ev.Disconnected(name, process, "cut")),
+        (1, ev.Disconnected(name, process, "pseudo_gradient")),
         (1, replace(stands, leaving="done")),
         (8, steps),
         (4, replace(stands, step_age_s=dice.random() * 9)),

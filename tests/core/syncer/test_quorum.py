@@ -1,11 +1,11 @@
-"""When a round closes: if all cuts have arrived, after its grace, or at its deadline."""
+"""When a round closes: if all sites have answered, after its grace, or at its deadline."""
 
 from __future__ import annotations
 
 import pytest
 
 from atoll.core.events import NEVER
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.syncer.quorum import Round
 
 
@@ -18,7 +18,7 @@ def opened(*expected: tuple[str, int]) -> Round:
 
 
 def arrive(round: Round, name: str) -> None:
-    round.arrive(name, Cut(CutId(name, 1, 1), 0, 0, 0, 1, 1, 1, 1))
+    round.arrive(name, PseudoGradient(PseudoGradientId(name, 1, 1), 0, 0, 0, 1, 1, 1, 1))
 
 
 def verdict(round: Round, now_s: float, K: int = 1, share: float = 0.5) -> tuple[str, float]:
@@ -27,7 +27,7 @@ def verdict(round: Round, now_s: float, K: int = 1, share: float = 0.5) -> tuple
     return round.why(now_s).code, max(round.over_s(), now_s)
 
 
-def test_round_closes_at_once_when_all_cuts_have_arrived() -> None:
+def test_round_closes_at_once_when_all_pseudo_gradients_have_arrived() -> None:
     made = opened(("a", 100), ("b", 100))
     arrive(made, "a")
     arrive(made, "b")
@@ -80,7 +80,7 @@ def test_tokens_of_a_disconnected_learner_do_not_count_for_the_share() -> None:
     assert verdict(made, 1.5) == ("grace", 3.5)
 
 
-def test_unexpected_cut_counts() -> None:
+def test_unexpected_pseudo_gradient_counts() -> None:
     made = opened(("a", 100), ("b", 100))
     made.wait_for({"a"})
     arrive(made, "b")
@@ -97,7 +97,7 @@ def test_lost_quorum_resets_the_grace() -> None:
     assert (made.enough_s, made.quorum_s) == (NEVER, NEVER)
 
 
-def test_uncalled_or_repeated_cut_is_a_programming_error() -> None:
+def test_uncalled_or_repeated_pseudo_gradient_is_a_programming_error() -> None:
     made = opened(("a", 100))
     arrive(made, "a")
     for name in ("a", "b"):

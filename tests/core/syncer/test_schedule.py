@@ -52,7 +52,9 @@ def test_calls_become_rarer_while_h_grows() -> None:
     made, s = schedule("a", P=6, H=16, first_H=4, growing_rounds=3, look_ahead=0)
     calls = play(made, s, 200)
     by_step = [step for step, _ in calls]
-    assert all(by_step.count(step) <= 2 for step in by_step), "at most two cuts per boundary"
+    assert all(by_step.count(step) <= 2 for step in by_step), (
+        "at most two pseudo-gradients per boundary"
+    )
     for index in range(6):
         steps = [step for step, called in calls if called == index]
         gaps = [after - before for before, after in pairwise(steps)]

@@ -44,17 +44,17 @@ class Loops(Payload):
         return {"loss": self.loss(learner)} if self.loss else {}
 
     def install(self, learner: str, order: fx.InstallOrder) -> None:
-        self.subtracted |= {order.scale} if order.merged_cut else set()
+        self.subtracted |= {order.scale} if order.merged_number else set()
 
-    def merge(self, order: fx.Merge, contributions: dict[str, bytes]) -> str:
-        whole, names = sum(part.weight for part in order.contributions), []
-        for part in order.contributions:
-            names.append(name := part.cut.id.learner)
-            moved = part.weight / whole * part.scale * part.cut.steps / 3  # P is 3
+    def merge(self, order: fx.Merge, terms: dict[str, bytes]) -> str:
+        whole, names = sum(part.weight for part in order.terms), []
+        for part in order.terms:
+            names.append(name := part.pseudo_gradient.id.learner)
+            moved = part.weight / whole * part.scale * part.pseudo_gradient.steps / 3  # P is 3
             self.moved[name] = self.moved.get(name, 0.0) + moved
         if self.cosine is not None and len(names) > 1:
             self.cosines = tuple((name, self.cosine) for name in names)
-        return super().merge(order, contributions)
+        return super().merge(order, terms)
 
 
 def reading(digest: str, num_rows: int = 0, epochs: float = 0) -> Plan:
@@ -90,7 +90,7 @@ def test_speed_and_batch_size_buy_nothing(step_s: float, batch: int) -> None:
     run.go(200 * step_s)
     assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
     assert loops.moved["b"] <= run["b"].step, "nobody's work is amplified"
-    assert loops.subtracted == {1.0}, "an install subtracts the cut as it was sent"
+    assert loops.subtracted == {1.0}, "an install subtracts the pseudo-gradient as it was sent"
 
 
 @pytest.mark.slow
@@ -138,8 +138,8 @@ def test_guest_has_no_share_whatever_it_claims() -> None:
     run.world.recorders.append(lambda *each: orders.extend(each[-1]))
     run.go(100)
     for merge in (each for each in orders if isinstance(each, fx.Merge)):
-        theirs = sum(part.weight for part in merge.contributions if part.is_guest)
-        assert theirs <= 0.2001 * sum(part.weight for part in merge.contributions)
+        theirs = sum(part.weight for part in merge.terms if part.is_guest)
+        assert theirs <= 0.2001 * sum(part.weight for part in merge.terms)
     run["c"].kill()
     run.go(200)
     status = run.syncer.status()

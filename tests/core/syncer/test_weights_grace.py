@@ -1,4 +1,4 @@
-"""How contributions are weighted and scaled, and how long grace and overlap are."""
+"""How pseudo-gradients are weighted and scaled, and how long grace and overlap are."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 
 from atoll.core.arithmetic import median, smooth
-from atoll.core.effects import Contribution
-from atoll.core.ids import Cut, CutId
+from atoll.core.effects import MergeTerm
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.contributions import contribution_of, with_room_left
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.timing import new_round
+from atoll.core.syncer.weights import term_of, with_room_left
 from pair import HandSyncer
 
 
-def part(tokens: int, steps: int, **settings: Any) -> Contribution:
-    cut = Cut(CutId("a", 1, 1), 0, 5, 0, tokens, steps, 1, steps)
-    return contribution_of(cut, 5, ProtocolSettings(M=2, P=1, H=8, **settings))
+def part(tokens: int, steps: int, **settings: Any) -> MergeTerm:
+    pseudo_gradient = PseudoGradient(PseudoGradientId("a", 1, 1), 0, 5, 0, tokens, steps, 1, steps)
+    return term_of(pseudo_gradient, 5, ProtocolSettings(M=2, P=1, H=8, **settings))
 
 
 def test_weight_is_tokens_times_tokens_per_step() -> None:
@@ -49,7 +49,7 @@ def test_merge_is_scaled_by_its_share_of_the_weight() -> None:
 
 
 def timed(*arrivals_s: float, **settings: Any) -> Round:
-    """A new round of sites with steps of a second, whose cuts take this long to arrive."""
+    """A new round of sites with steps of a second, whose answers take this long to arrive."""
     syncer = HandSyncer(*"abcd"[: len(arrivals_s)], **({"H": 24, "tau": "auto"} | settings))
     syncer.steps(1)
     state = syncer.core.state

@@ -109,8 +109,8 @@ def test_tape_with_a_torn_last_entry_is_valid_up_to_there(tape: Path) -> None:
     _, path = tape_files(tape / "l3")[-1]
     whole, before = path.read_bytes()[:-9], read_tape(path)
     assert before.ended
-    for cut in (1, 5, 20):
-        path.write_bytes(whole[:-cut])
+    for pseudo_gradient in (1, 5, 20):
+        path.write_bytes(whole[:-pseudo_gradient])
         verified = verify(tape)
         assert verified.ok
         assert str(path) in verified.torn[0]

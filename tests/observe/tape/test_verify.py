@@ -82,24 +82,28 @@ def no_second_merge(entry: TapedEvent) -> TapedEvent | None:
 
 
 def other_base(order: fx.Merge) -> fx.Merge:
-    part = order.contributions[0]
-    part = replace(part, cut=replace(part.cut, base=part.cut.base - 1))
-    return replace(order, contributions=(part, *order.contributions[1:]))
+    part = order.terms[0]
+    part = replace(
+        part, pseudo_gradient=replace(part.pseudo_gradient, base=part.pseudo_gradient.base - 1)
+    )
+    return replace(order, terms=(part, *order.terms[1:]))
 
 
 def merged_again() -> Change:
-    """Merge a contribution to fragment 2 twice: in version 2 and in version 4."""
-    seen: list[fx.Contribution] = []
+    """Merge a pseudo-gradient to fragment 2 twice: in version 2 and in version 4."""
+    seen: list[fx.MergeTerm] = []
 
     def again(order: fx.Merge) -> fx.Merge:
         if (order.fragment, order.version) == (2, 2):
-            seen[:] = [order.contributions[0]]
+            seen[:] = [order.terms[0]]
         if (order.fragment, order.version) != (2, 4):
             return order
         others = [
-            part for part in order.contributions if part.cut.id.learner != seen[0].cut.id.learner
+            part
+            for part in order.terms
+            if part.pseudo_gradient.id.learner != seen[0].pseudo_gradient.id.learner
         ]
-        return replace(order, contributions=(seen[0], *others))
+        return replace(order, terms=(seen[0], *others))
 
     return on_effect(fx.Merge, again)
 
@@ -129,8 +133,8 @@ PLANTED: list[tuple[str, str, Callable[[], Change], str]] = [
     (
         "every_merge_had_its_quorum",
         "syncer",
-        lambda: once(on_effect(fx.Merge, lambda m: replace(m, contributions=())), 5),
-        "merged from 0 contributions, but K is 1",
+        lambda: once(on_effect(fx.Merge, lambda m: replace(m, terms=())), 5),
+        "merged from 0 pseudo-gradients, but K is 1",
     ),
     (
         "both_sides_agree",

@@ -20,7 +20,7 @@ from atoll.core.effects import Merge
 from atoll.launch.sent_model import tile_values
 from atoll.merger import MergerFailed
 from atoll.merger.merger import Merger
-from atoll.merger.orders import NOT_FINITE, Ingredient, MergeOrder, MergerSetup, UploadId
+from atoll.merger.orders import NOT_FINITE, MergeOrder, MergerSetup, UploadId, UploadTerm
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.store import DiskFailed, StoreError
 from atoll.store.interface import ANY, Body
@@ -101,7 +101,7 @@ class Run:
     def attempt(self, *works: Tensor, name: str = "") -> Stored:
         """Merge, but don't commit."""
         uploads = [self.upload(files_of(TILES, "int8", each))[0] for each in works]
-        parts = tuple(Ingredient(each, 1 / len(works), 1 / len(works), False) for each in uploads)
+        parts = tuple(UploadTerm(each, 1 / len(works), 1 / len(works), False) for each in uploads)
         name = name or version_name(0, self.chain.version + 1, 1, next(self.numbers), INCREMENT)
         order = MergeOrder(0, name, self.chain, parts, self.settings)
         saved = sum((each.merge(order) for each in self.mergers), Saved())

@@ -6,12 +6,12 @@ The training loop must never wait for the syncer, the network or this core. So t
 orders, and the loop carries them out at its next *boundary*, the moment between two steps. Here is
 the example round from `syncer/core.py` as learner a sees it, with the functions involved:
 
-    step 40  done: tell the syncer                             `_boundary`, `_report`
-    step 41  fragment 3 is called: order a copy                `_on_news`, `_order_cuts`
-             the loop makes it, cut 17: upload it              `_cut_taken`, `_order_uploads`
-    step 43  version 8 is out, and has cut 17: download it     `_announced`, `_order_fetches`
-    step 44  it is here: order the install                     `fetched`, `_order_installs`
-             the loop installs it, and keeps what steps        `_installed`
+    step 40  done: tell the syncer                                  `_boundary`, `_report`
+    step 41  fragment 3 is called: order a cut                      `_on_news`, `_order_cuts`
+             the loop cuts: upload pseudo-gradient 17               `_cut_taken`, `_order_uploads`
+    step 43  version 8 is out, and has number 17: download it       `_announced`, `_order_fetches`
+    step 44  it is here: order the install                          `fetched`, `_order_installs`
+             the loop installs it, and keeps what steps             `_installed`
              42 to 44 changed in this fragment
 
 `start.py` decides when training begins, and `fragments.py` handles the fragments. `state.py` has
@@ -22,8 +22,9 @@ that the syncer is waiting for changes, and every `beat_s`. So it doesn't need t
 messages arrived, and a lost message costs two seconds at most.
 
 **Lives.** The syncer numbers a learner's lives (`incarnation`). If the learner is away for too
-long, the syncer gives its data to others, forgets its cuts, and ends that life. The loop keeps
-training, so the learner asks for a new life, and downloads every fragment again (`_begin_life`).
+long, the syncer gives its data to others, forgets its pseudo-gradients, and ends that life. The
+loop keeps training, so the learner asks for a new life, and downloads every fragment again
+(`_begin_life`).
 """
 
 from __future__ import annotations
@@ -55,13 +56,13 @@ from atoll.core.learner.state import (
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.causes import TOLD, sentence
-from atoll.core.syncer.contributions import BEYOND_TIME_S
 from atoll.core.syncer.state import FINISHING, INITIAL
+from atoll.core.syncer.weights import BEYOND_TIME_S
 
 RESEND_INITIAL_S = 120.0
 """If the syncer still asks for the initial weights this long after they were sent, it lost some."""
 MAX_NON_FINITE = 3
-"""After this many cuts in a row with infinite or NaN values, the learner gives up."""
+"""After this many pseudo-gradients in a row with infinite or NaN values, the learner gives up."""
 LAST_VERSIONS_S = 300.0
 """After the end of a run, how long to wait for its last versions while none of them arrives."""
 NO_FINAL_MODEL = "no_final_model"
@@ -121,7 +122,7 @@ class LearnerCore:
             self._out.add(fx.Joined(Reason("joined", f"life {state.incarnation} begins")))
         self._fragments.proceed()
         self._order_initial_upload()
-        if state.non_finite_cuts >= MAX_NON_FINITE:
+        if state.num_not_finite >= MAX_NON_FINITE:
             text = (
                 "the parameters have been infinite, NaN or far too large since step "
                 f"{state.non_finite_step} or earlier, so this site's work can't be merged: "
@@ -297,7 +298,7 @@ class LearnerCore:
             )
             self._out.add(fx.Say(asking, Reason("asks")))
             return
-        sending, sent = self._fragments.cuts()
+        sending, sent = self._fragments.pseudo_gradients()
         standing = msg.Standing(
             *who,
             incarnation=state.incarnation,
@@ -502,7 +503,8 @@ class LearnerCore:
         """The share of this life's training that is merged, or at the syncer."""
         trained, ledgers = self.state.tokens, [holding.ledger for holding in self.state.holdings]
         sent = total(ledger.merged + ledger.in_flight for ledger in ledgers)
-        # With several processes, a cut has the work of one more step than its tokens say.
+        # With several processes, a pseudo-gradient has the work of one more step than its tokens
+        # say.
         whole_ones = [ledger for ledger in ledgers if ledger.sent_step == self.state.steps]
         sent += total(ledger.open(trained) for ledger in whole_ones)
         return sent / (trained * len(ledgers))

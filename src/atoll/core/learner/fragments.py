@@ -11,9 +11,9 @@ between two steps, and reports the ones it carried out in a `Boundary` event. `p
 every event and orders whatever is possible by then.
 
 **What an install does to the learner's work.** An example with 100 tokens per step: the syncer
-calls fragment 0 after step 4. The loop copies it after step 5. That is cut 1, with the tokens 0 to
-500, on top of version 0. Version 1 arrives, and is installed after step 8. What happens to the 800
-tokens depends on whether version 1 contains cut 1 (`_receipt`):
+calls fragment 0 after step 4. The loop copies it after step 5. That is pseudo-gradient 1, with the
+tokens 0 to 500, on top of version 0. Version 1 arrives, and is installed after step 8. What happens
+to the 800 tokens depends on whether version 1 contains pseudo-gradient 1 (`_receipt`):
 
     contains it?  rule                     fragment 0 becomes        its tokens
     yes           receipt = "keep"         version 1 + the last 300  500 merged, 300 open
@@ -24,9 +24,10 @@ Only the paper's recipe has other rules:
     yes           receipt = "overwrite"    version 1                 500 merged, 300 dropped
     no            unmerged = "drop"        version 1                 500 in flight, 300 dropped
 
-In flight means that the syncer has cut 1 and may still merge it into version 2. In the second row
-the next cut has all tokens from 0 on, so it replaces cut 1. Work that is carried for too long is
-dropped as "too_old": it would pull the model back to where it was long ago.
+In flight means that the syncer has pseudo-gradient 1 and may still merge it into version 2. In the
+second row the next pseudo-gradient has all tokens from 0 on, so it replaces number 1. Work
+that is carried for too long is dropped as "too_old": it would pull the model back to where it was
+long ago.
 
 **Installs come before cuts**, so that even a slow learner sends work on top of the newest version.
 There are three special cases:
@@ -35,15 +36,16 @@ There are three special cases:
    that the next call comes before version 1 is installed. Then the cut comes first, and the install
    waits for the next boundary (`_order_installs`).
 2. *Several versions can appear during one slow step.* Say that the install of version 4 is ordered,
-   the step takes a minute, and by then the syncer is at version 9. The syncer would refuse a cut
-   based on version 4 as stale, and the same would happen after every step. But under "carry" an
-   install keeps the work and only swaps the version underneath it. So if version 9 has been
-   downloaded, the cut names version 9 as its base (`_base_of_cut`).
-3. *The last cut can race with a merge.* Say that the loop ends after step 8, while the syncer
-   merges cut 1. A last cut with all 800 tokens would be refused, because 500 are already merged. So
-   the last cut waits until the fate of cut 1 is known, for at most half of the time allowed for
-   leaving (`_awaits_fate`). If cut 1 came late, it may wait for a whole round, so the last cut is
-   sent at once. Then the learner stays until it hears which of the two counts (`_is_racing`).
+   the step takes a minute, and by then the syncer is at version 9. The syncer would refuse a
+   pseudo-gradient based on version 4 as stale, and the same would happen after every step. But
+   under "carry" an install keeps the work and only swaps the version underneath it. So if version 9
+   has been downloaded, the pseudo-gradient names version 9 as its base (`_base_of_next`).
+3. *The last pseudo-gradient can race with a merge.* Say that the loop ends after step 8, while the
+   syncer merges number 1. A last pseudo-gradient with all 800 tokens would be refused, because 500
+   are already merged. So the last cut waits until the fate of number 1 is known, for at most half
+   of the time allowed for leaving (`_awaits_fate`). If number 1 came late, it may wait for a whole
+   round, so the last pseudo-gradient is sent at once. Then the learner stays until it hears which
+   of the two counts (`_is_racing`).
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ from atoll.core import messages as msg
 from atoll.core.arithmetic import smooth, total
 from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.state import (
     HELD,
     JOINING,
@@ -69,7 +71,7 @@ from atoll.core.learner.state import (
 )
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.contributions import scale_of
+from atoll.core.syncer.weights import scale_of
 
 UPLOADS_QUEUED = 2
 """One is being sent and one is ready. More would only go stale."""
@@ -102,14 +104,15 @@ class LearnerFragments:
         """Whether a working syncer can have sent this."""
         if self.state.holding(news.fragment) is None or news.version < 0 or news.call < 0:
             return False
-        if news.merged_cut >= self.state.next_cut or news.merged_in > news.version:
-            return False  # that cut or version doesn't exist yet
+        if news.merged_number >= self.state.next_number or news.merged_in > news.version:
+            return False  # that pseudo-gradient or version doesn't exist yet
         fixed_tau = 1 if self.settings.tau == "auto" else self.settings.tau
         return 1 <= news.tau <= max(self.settings.H, fixed_tau)
 
     def heard(self, news: msg.News) -> None:
-        """Process news. The order matters: versions say which cuts are merged, so they come before
-        the fates of cuts. Calls are last, because a call is answered again if its cut was refused.
+        """Process news. The order matters: versions say which pseudo-gradients are merged, so they
+        come before the fates of pseudo-gradients. Calls are last, because a call is answered again
+        if its pseudo-gradient was refused.
         """
         for fragment in news.fragments:
             self._announced(fragment)
@@ -123,19 +126,19 @@ class LearnerFragments:
         if news.version > holding.latest:
             holding.latest, holding.digest, holding.heard_s = news.version, news.digest, self._now
         if news.merged_in > holding.merged_in:
-            holding.merged_cut, holding.merged_in = news.merged_cut, news.merged_in
+            holding.merged_number, holding.merged_in = news.merged_number, news.merged_in
 
     def _fate(self, fate: msg.Fate) -> None:
         holding = self.state.holding(fate.fragment)
-        if holding is None or holding.ledger.find(fate.cut) is None:
+        if holding is None or holding.ledger.find(fate.pseudo_gradient) is None:
             return
         if fate.code == msg.WANTED:  # the syncer was restarted and has lost the bytes
-            if self.state.transfer(fate.cut) is None:
-                self.state.transfers.append(Transfer(fate.fragment, fate.cut))
+            if self.state.transfer(fate.pseudo_gradient) is None:
+                self.state.transfers.append(Transfer(fate.fragment, fate.pseudo_gradient))
             return
-        if holding.base < holding.merged_in and fate.cut <= holding.merged_cut:
-            return  # the cut was merged, and installing that version will settle it
-        self._drop_cut(fate.fragment, fate.cut, Reason(fate.code, fate.sentence))
+        if holding.base < holding.merged_in and fate.pseudo_gradient <= holding.merged_number:
+            return  # the pseudo-gradient was merged, and installing that version will settle it
+        self._drop(fate.fragment, fate.pseudo_gradient, Reason(fate.code, fate.sentence))
 
     def _called(self, news: msg.FragmentNews) -> None:
         holding = self.state.holdings[news.fragment]
@@ -146,10 +149,13 @@ class LearnerFragments:
             return  # it calls itself: see `_call_last`
         holding.last_call, holding.called_on, state.tau = news.call, news.version, news.tau
         if state.has_stopped and holding.ledger.sent_step == state.steps:
-            return  # an earlier cut has all of its work
-        # The same call may come several times. It is answered once, or again if that cut was
-        # refused. A cut that is ordered but not taken yet answers the newest call.
-        is_answered = any(cut.call == news.call for cut in holding.ledger.outstanding)
+            return  # an earlier pseudo-gradient has all of its work
+        # The same call may come several times. It is answered once, or again if that
+        # pseudo-gradient was refused. A cut that is ordered but not taken yet answers the newest
+        # call.
+        is_answered = any(
+            pseudo_gradient.call == news.call for pseudo_gradient in holding.ledger.outstanding
+        )
         if holding.cut is not None or not is_answered:
             if not holding.call:
                 holding.called_s = self._now
@@ -195,7 +201,7 @@ class LearnerFragments:
         return holding.newest_here < 0 or self._is_left_behind(holding, holding.newest_here)
 
     def _is_left_behind(self, holding: Holding, base: int) -> bool:
-        """Whether the syncer would refuse a cut on top of this version."""
+        """Whether the syncer would refuse a pseudo-gradient on top of this version."""
         return holding.latest - base > self.settings.max_staleness
 
     def backlog(self) -> int:
@@ -261,24 +267,26 @@ class LearnerFragments:
     def _receipt(self, holding: Holding) -> fx.InstallOrder:
         """How to install the new version: see the table at the top."""
         settings, ledger, scale = self.settings, holding.ledger, 0.0
-        own_cut = None
+        own_number = None
         if holding.base < holding.merged_in <= holding.fetched:
-            own_cut = ledger.find(holding.merged_cut)
+            own_number = ledger.find(holding.merged_number)
         if holding.base < 0 or self.state.phase == JOINING:
             rule, code = "set", "joined"
-        elif own_cut is not None and settings.receipt == "overwrite":
+        elif own_number is not None and settings.receipt == "overwrite":
             rule, code = "set", "overwritten"
-        elif own_cut is not None:
+        elif own_number is not None:
             rule, code = "keep", "merged"
-            if ledger.holds(own_cut):  # under "drop" its work may have already left the parameters
-                scale = scale_of(own_cut, holding.merged_in - 1, settings)
+            if ledger.holds(
+                own_number
+            ):  # under "drop" its work may have already left the parameters
+                scale = scale_of(own_number, holding.merged_in - 1, settings)
         elif settings.unmerged == "drop":
             rule, code = "set", "unmerged"
         elif self._is_too_old(holding):
             rule, code = "set", "too_old"
         else:
             rule, code = "keep", "carried"
-        merged = own_cut.id.number if own_cut is not None else 0
+        merged = own_number.id.number if own_number is not None else 0
         reason = Reason(code, f"version {holding.fetched} of fragment {holding.number}")
         return fx.InstallOrder(holding.number, holding.fetched, rule, merged, scale, reason)
 
@@ -287,7 +295,7 @@ class LearnerFragments:
         refused it or would refuse it.
 
         The number of steps alone isn't enough. After an hour without a network, the learner's first
-        cut may well be merged.
+        pseudo-gradient may well be merged.
         """
         age_steps = self.state.steps - holding.ledger.origin_step
         if age_steps <= self.settings.age_limit_steps(self.state.run.sync_interval):
@@ -305,15 +313,18 @@ class LearnerFragments:
             )
             self._out.note(order.reason.code, text)
         holding.install, holding.base = None, order.version
-        if order.merged_cut:
-            for cut in holding.ledger.merge(order.merged_cut):
-                code = "merged" if cut.id.number == order.merged_cut else "replaced"
-                self._forget(cut, Reason(code))
-            self._call_last(holding)  # a later cut may just have been settled without being merged
+        if order.merged_number:
+            for pseudo_gradient in holding.ledger.merge(order.merged_number):
+                code = "merged" if pseudo_gradient.id.number == order.merged_number else "replaced"
+                self._forget(pseudo_gradient, Reason(code))
+            self._call_last(
+                holding
+            )  # a later pseudo-gradient may just have been settled without being merged
         if order.rule == "set":
             holding.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
 
-    # ------------------------------------------------------------ calls are answered by cuts
+    # ------------------------------------------------------------ calls are answered by
+    # pseudo-gradients
 
     def _order_cuts(self) -> None:
         """Answer calls as fast as uploads allow, the fragment with the most unsent work first.
@@ -333,9 +344,11 @@ class LearnerFragments:
         )
         num_queued = self._num_cuts() + len(self.state.transfers)
         for holding in waiting[: max(0, UPLOADS_QUEUED - num_queued)]:
-            holding.cut = CutId(self.state.name, self.state.incarnation, self.state.next_cut)
+            holding.cut = PseudoGradientId(
+                self.state.name, self.state.incarnation, self.state.next_number
+            )
             holding.cut_coding = self.state.coding
-            self.state.next_cut += 1
+            self.state.next_number += 1
             reason = Reason(
                 "leaving" if holding.call == LAST_CUT else "called", f"round {holding.call}"
             )
@@ -350,24 +363,25 @@ class LearnerFragments:
             return False
         if holding.next_base < 0 or not self.state.begun:
             return False
-        is_unsettled = holding.ledger.find(holding.merged_cut) is not None
+        is_unsettled = holding.ledger.find(holding.merged_number) is not None
         if is_unsettled and holding.merged_in > holding.next_base:
             return False  # this work is merged already, in a version that isn't installed yet
-        # The call is repeated after each refusal, so hopeless cuts would fill the uplink.
-        base, num_steps = self._base_of_cut(holding), self.state.steps - holding.ledger.origin_step
+        # The call is repeated after each refusal, so hopeless pseudo-gradients would fill the
+        # uplink.
+        base, num_steps = self._base_of_next(holding), self.state.steps - holding.ledger.origin_step
         is_too_old = self.settings.is_too_old(
             holding.latest - base, num_steps, self.state.run.sync_interval
         )
         return not is_too_old and not self._is_left_behind(holding, base)
 
-    def _base_of_cut(self, holding: Holding) -> int:
-        """The version that a cut builds on: case 2 at the top."""
+    def _base_of_next(self, holding: Holding) -> int:
+        """The version that a pseudo-gradient builds on: case 2 at the top."""
         will_be_carried = (
             holding.fetched > holding.next_base and self._receipt(holding).reason.code == "carried"
         )
         return holding.fetched if will_be_carried else holding.next_base
 
-    def _cut_taken(self, holding: Holding, id: CutId) -> None:
+    def _cut_taken(self, holding: Holding, id: PseudoGradientId) -> None:
         state, ledger = self.state, holding.ledger
         holding.cut = None
         if state.tokens <= ledger.origin or state.steps <= ledger.origin_step:
@@ -382,7 +396,7 @@ class LearnerFragments:
         ledger.cut(
             id,
             holding.number,
-            base=self._base_of_cut(holding),
+            base=self._base_of_next(holding),
             call=0 if holding.call == LAST_CUT else holding.call,
             step=state.steps,
             trained=state.tokens,
@@ -403,18 +417,18 @@ class LearnerFragments:
             if holding is not None and holding.cut is not None:
                 self._cut_taken(holding, holding.cut)
 
-    # ------------------------------------------------------------ cuts are sent
+    # ------------------------------------------------------------ pseudo-gradients are sent
 
-    def cuts(self) -> tuple[tuple[Cut, ...], tuple[Cut, ...]]:
-        """The cuts being uploaded, and the uploaded ones whose fate isn't known yet."""
+    def pseudo_gradients(self) -> tuple[tuple[PseudoGradient, ...], tuple[PseudoGradient, ...]]:
+        """The pseudo-gradients being uploaded, and the uploaded ones whose fate isn't known yet."""
         moving = {transfer.number for transfer in self.state.transfers}
         sending, sent = [], []
         for holding in self.state.holdings:
-            for cut in holding.ledger.outstanding:
-                if cut.id.number in moving:
-                    sending.append(cut)
-                elif cut.id.number > holding.merged_cut:  # the others are merged
-                    sent.append(cut)
+            for pseudo_gradient in holding.ledger.outstanding:
+                if pseudo_gradient.id.number in moving:
+                    sending.append(pseudo_gradient)
+                elif pseudo_gradient.id.number > holding.merged_number:  # the others are merged
+                    sent.append(pseudo_gradient)
         return tuple(sending), tuple(sent)
 
     def _order_uploads(self) -> None:
@@ -423,54 +437,63 @@ class LearnerFragments:
         for transfer in self.state.transfers:
             if transfer.under_way or transfer.again_s < NEVER:
                 continue
-            cut = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
-            assert cut is not None, "a transfer ends with its cut"
+            pseudo_gradient = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
+            assert pseudo_gradient is not None, "a transfer ends with its pseudo-gradient"
             transfer.under_way = True
-            self._out.add(fx.Upload(cut, Reason("cut", f"{cut.id}")))
+            self._out.add(
+                fx.Upload(pseudo_gradient, Reason("pseudo_gradient", f"{pseudo_gradient.id}"))
+            )
 
     def uploaded(self, event: ev.Uploaded) -> None:
-        """The syncer has the bytes of a cut."""
-        if self.state.is_mine(event.cut.learner, event.cut.incarnation):
-            self._end_transfer(event.cut.number)
-            self.state.non_finite_cuts = self.state.non_finite_step = 0
+        """The syncer has the bytes of a pseudo-gradient."""
+        if self.state.is_mine(event.pseudo_gradient.learner, event.pseudo_gradient.incarnation):
+            self._end_transfer(event.pseudo_gradient.number)
+            self.state.num_not_finite = self.state.non_finite_step = 0
 
     def upload_failed(self, event: ev.UploadFailed) -> None:
-        """An upload failed. Retry later, unless the failure is final or the cut is obsolete."""
-        if not self.state.is_mine(event.cut.learner, event.cut.incarnation):
+        """An upload failed. Retry later, unless the failure is final or the pseudo-gradient is
+        obsolete.
+        """
+        if not self.state.is_mine(event.pseudo_gradient.learner, event.pseudo_gradient.incarnation):
             return
-        transfer = self.state.transfer(event.cut.number)
+        transfer = self.state.transfer(event.pseudo_gradient.number)
         if transfer is None:
             return
         if event.final:
-            self._drop_cut(transfer.fragment, event.cut.number, Reason(event.code, event.why))
+            self._drop(
+                transfer.fragment, event.pseudo_gradient.number, Reason(event.code, event.why)
+            )
             return
         transfer.under_way = False
         transfer.pause_s = next_pause_s(transfer.pause_s, self.settings.retry_s)
         transfer.again_s = self._now + transfer.pause_s
 
-    def _drop_cut(self, fragment: int, number: int, reason: Reason) -> None:
-        """A cut won't be merged. Any of its work still in the parameters is open again."""
+    def _drop(self, fragment: int, number: int, reason: Reason) -> None:
+        """A pseudo-gradient won't be merged. Its work is open again, if the parameters have it."""
         holding = self.state.holdings[fragment]
-        if holding.install is not None and holding.install.merged_cut == number:
+        if holding.install is not None and holding.install.merged_number == number:
             return  # it was merged: that version is about to be installed
-        cut = holding.ledger.drop(number, reason.code)
-        if cut is None:
+        pseudo_gradient = holding.ledger.drop(number, reason.code)
+        if pseudo_gradient is None:
             return
-        self._forget(cut, reason)
+        self._forget(pseudo_gradient, reason)
         if reason.code == "counted":
-            self._call_last(holding)  # it raced with the merge of an earlier cut
-        if reason.code not in LATE or not holding.ledger.holds(cut):
-            # Late work may still be in the next cut. If not, `_installed` says that it is lost.
+            self._call_last(holding)  # it raced with the merge of an earlier pseudo-gradient
+        if reason.code not in LATE or not holding.ledger.holds(pseudo_gradient):
+            # Late work may still be in the next pseudo-gradient. If not, `_installed` says that it
+            # is lost.
             self._out.note(
-                reason.code, f"{cut.id} was not merged ({cut.tokens:,} tokens): {reason.sentence}"
+                reason.code,
+                f"{pseudo_gradient.id} was not merged ({pseudo_gradient.tokens:,} tokens): "
+                f"{reason.sentence}",
             )
         if reason.code == NON_FINITE:
-            self.state.non_finite_step = self.state.non_finite_step or cut.at_step
-            self.state.non_finite_cuts += 1
+            self.state.non_finite_step = self.state.non_finite_step or pseudo_gradient.at_step
+            self.state.num_not_finite += 1
 
-    def _forget(self, cut: Cut, reason: Reason) -> None:
-        self._end_transfer(cut.id.number)
-        self._out.add(fx.Forget(cut.id, cut.fragment, reason))
+    def _forget(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
+        self._end_transfer(pseudo_gradient.id.number)
+        self._out.add(fx.Forget(pseudo_gradient.id, pseudo_gradient.fragment, reason))
 
     def _end_transfer(self, number: int) -> None:
         self.state.transfers = [
@@ -480,7 +503,7 @@ class LearnerFragments:
     # ------------------------------------------------------------ the end of a life
 
     def leave(self) -> None:
-        """The loop has ended: take a last cut of every fragment with open work."""
+        """The loop has ended: take a last pseudo-gradient of every fragment with open work."""
         for holding in self.state.holdings:
             self._call_last(holding)
 
@@ -491,27 +514,39 @@ class LearnerFragments:
             holding.call = LAST_CUT
 
     def _awaits_fate(self, holding: Holding) -> bool:
-        """Whether the last cut has to wait for the fate of the previous cut: case 3 at the top. If
-        the previous cut was merged, its version has to be installed first.
+        """Whether the last pseudo-gradient has to wait for the fate of the previous one: case 3 at
+        the top. If that one was merged, its version has to be installed first.
         """
         if not holding.call or holding.cut is not None or self._now >= self.state.settle_at_s:
             return False
         if holding.ledger.open(self.state.tokens) == 0:
             return False
-        held = [cut for cut in holding.ledger.outstanding if holding.ledger.holds(cut)]
-        # If no version has come out since a cut's call and its base, the next version may contain
-        # that cut. A fragment isn't called while it is being merged, though.
+        held = [
+            pseudo_gradient
+            for pseudo_gradient in holding.ledger.outstanding
+            if holding.ledger.holds(pseudo_gradient)
+        ]
+        # If no version has come out since a pseudo-gradient's call and its base, the next version
+        # may contain that pseudo-gradient. A fragment isn't called while it is being merged,
+        # though.
         may_be_merging = holding.call == LAST_CUT and any(
-            min(cut.base, holding.called_on) >= holding.latest for cut in held
+            min(pseudo_gradient.base, holding.called_on) >= holding.latest
+            for pseudo_gradient in held
         )
         return may_be_merging or holding.base < holding.merged_in
 
     def _is_racing(self, holding: Holding) -> bool:
-        """Whether an earlier cut may still be merged instead of the last: case 3 at the top."""
-        held = [cut for cut in holding.ledger.outstanding if holding.ledger.holds(cut)]
+        """Whether an earlier pseudo-gradient may still be merged instead of the last: case 3 at the
+        top.
+        """
+        held = [
+            pseudo_gradient
+            for pseudo_gradient in holding.ledger.outstanding
+            if holding.ledger.holds(pseudo_gradient)
+        ]
         if len(held) < 2 or self._now >= self.state.settle_at_s:
             return False
-        return held[-1].id.number > holding.merged_cut
+        return held[-1].id.number > holding.merged_number
 
     @property
     def has_sent_everything(self) -> bool:
@@ -534,8 +569,8 @@ class LearnerFragments:
             if holding.cut is not None or holding.install is not None:
                 holding.cut = holding.install = None
                 self._out.add(fx.Withdraw(holding.number, reason))
-            for cut in holding.ledger.outstanding:
-                self._forget(cut, reason)
+            for pseudo_gradient in holding.ledger.outstanding:
+                self._forget(pseudo_gradient, reason)
 
     # ------------------------------------------------------------ time
 

@@ -7,12 +7,12 @@ version 0, and reports their digest. The syncer announces the digest of the run'
     0:00   a and b join, and read their weights                              `READING`
     0:20   the digests are the same. Both begin to send version 0            `HELD`
     0:23   at this speed that would take longer than `WAIT_S`: they train    `may_train`
-    10:50  version 0 is saved, so rounds begin. The first cuts have all the work since 0:23
+    10:50  version 0 is saved, so rounds begin. The first ones merge all the work since 0:23
 
 If the digests differ, the learner waits and downloads the model. In rare cases the run's digest
 changes later, because all who had those weights died before they were saved. A learner that has
-trained on them then drops that work. It sends no cut before version 0 is saved, so work on the
-wrong weights never reaches the model.
+trained on them then drops that work. It sends no pseudo-gradient before version 0 is saved, so work
+on the wrong weights never reaches the model.
 
 A learner that comes a version or two late also starts from its own weights, and catches up while it
 trains. One that comes later downloads the model first.

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from atoll.core.arithmetic import total
 from atoll.core.effects import InstallOrder
 from atoll.core.events import NEVER, Boundary, LinkMeasured
-from atoll.core.ids import USUAL, Coding, CutId
+from atoll.core.ids import USUAL, Coding, PseudoGradientId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
@@ -54,7 +54,7 @@ class Holding:
 
     A version passes through these fields in order. For example, version 8 replaces version 7:
 
-        announced         latest = 8      merged_in = 8, if it contains one of this learner's cuts
+        announced         latest = 8      merged_in = 8, if it has a pseudo-gradient of ours
         downloading       fetching = 8
         downloaded        fetched = 8
         install ordered   install.version = 8
@@ -71,8 +71,8 @@ class Holding:
     """The newest announced version. The next fields are its digest and when it was announced."""
     digest: str = ""
     heard_s: float = 0.0
-    merged_cut: int = 0
-    """This life's last merged cut, and the version that contains it."""
+    merged_number: int = 0
+    """This life's last merged pseudo-gradient, and the version that contains it."""
     merged_in: int = -1
 
     fetching: int = -1
@@ -85,7 +85,7 @@ class Holding:
     """The install ordered for the next boundary."""
 
     call: int = 0
-    """The round that asks for a cut, or `LAST_CUT`; 0 for none."""
+    """The round that asks for a pseudo-gradient, or `LAST_CUT`; 0 for none."""
     called_s: float = 0.0
     """When the call arrived."""
     last_call: int = 0
@@ -93,10 +93,10 @@ class Holding:
     """The latest version when `last_call` was heard."""
     cut_coding: Coding = USUAL
     """The coding of the cut that was ordered last."""
-    cut: CutId | None = None
+    cut: PseudoGradientId | None = None
     """The cut ordered for the next boundary, in answer to `call`."""
     tried: int = -1
-    """The value of `ledger.origin` when the last cut was taken."""
+    """The value of `ledger.origin` when the last pseudo-gradient was taken."""
     ledger: FragmentLedger = field(default_factory=FragmentLedger)
 
     @property
@@ -145,11 +145,11 @@ class LearnerState:
 
     holdings: list[Holding] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
-    next_cut: int = 1
+    next_number: int = 1
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
     coding: Coding = USUAL
-    """How the syncer wants the next cuts."""
+    """How the syncer wants the next pseudo-gradients."""
     link: LinkMeasured = field(default_factory=LinkMeasured)
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""
@@ -170,8 +170,8 @@ class LearnerState:
     """What the syncer last found wrong with this learner's work."""
     is_too_slow: bool = False
     """Whether rounds don't wait for its link, or didn't until the run began to end."""
-    non_finite_cuts: int = 0
-    """How many of the latest cuts in a row had infinite or NaN values."""
+    num_not_finite: int = 0
+    """How many of the latest pseudo-gradients in a row had infinite or NaN values."""
     non_finite_step: int = 0
     """The step of the first of them."""
 
@@ -199,7 +199,9 @@ class LearnerState:
     is_done: bool = True
     """Whether the learner is leaving because its loop ended on its own."""
     settle_at_s: float = NEVER
-    """Until this time, a leaving learner's last cuts wait for the fates of earlier cuts."""
+    """Until this time, a leaving learner's last pseudo-gradients wait for the fates of earlier
+    pseudo-gradients.
+    """
     leave_at_s: float = NEVER
 
     @property
@@ -243,5 +245,5 @@ class LearnerState:
         return learner == self.name and incarnation == self.incarnation
 
     def transfer(self, number: int) -> Transfer | None:
-        """The upload of a cut, if it isn't finished."""
+        """The upload of a pseudo-gradient, if it isn't finished."""
         return next((transfer for transfer in self.transfers if transfer.number == number), None)

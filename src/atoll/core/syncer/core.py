@@ -9,11 +9,11 @@ fragment.
 
      0.0 s  a reports step 40, so fragment 3 is due             `_on_report`, `Schedule.pick`
             call a and b: "copy fragment 3"                     `Rounds._call`, `_send_news`
-     1.8 s  cut 17 of a arrives. The round waits for b          `_arrived`, `Rounds.arrived`
-     2.1 s  cut 15 of b arrives. All are in: close the round    `_close_if_over`, `_close`
+     1.8 s  a's pseudo-gradient 17 arrives. Wait for b          `_arrived`, `Rounds.arrived`
+     2.1 s  b's arrives too. All are in: close the round        `_close_if_over`, `_close`
             ask the driver to merge both                        effect `Merge`
      2.6 s  version 8 is computed, and on disk                  event `Merged`, `Rounds.merged`
-            tell a and b that it includes their cuts            `_publish`, `_send_news`
+            tell a and b that it includes both                  `_publish`, `_send_news`
 
 Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows
 this round from a's side.
@@ -21,7 +21,7 @@ this round from a's side.
 **The parts of the core**, each explained in its file:
 
     rounds.py    rounds as above        with schedule.py (what is due), quorum.py (who is awaited),
-                                        admission.py (what is merged), contributions.py (its weight)
+                                        admission.py (what is merged), weights.py (its weight)
     timing.py    how long a round is    with intervals.py (what the links need)
     members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
                                         claims are trusted)
@@ -43,7 +43,7 @@ last snapshot, feeds in every later record as `RecordRecovered` or `MergeRecover
 `Restarted`.
 
 **An event is either applied in full, or is refused and changes nothing.** So all checks come first.
-Even a refused cut shows that its learner is alive, though.
+Even a refused pseudo-gradient shows that its learner is alive, though.
 """
 
 from __future__ import annotations
@@ -59,7 +59,6 @@ from atoll.core.events import NEVER
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import intervals, loops, progress, scaling, shares, stalls
-from atoll.core.syncer.contributions import BEYOND_COUNT, BEYOND_TIME_S, MAX_CUTS, MIN_STEP_S
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD, fields_of
 from atoll.core.syncer.members import Members
@@ -69,6 +68,7 @@ from atoll.core.syncer.roster import AWAY, LIVE, Member
 from atoll.core.syncer.rounds import Rounds
 from atoll.core.syncer.state import FINISHING, SyncerState, check_restored, new_state
 from atoll.core.syncer.status import CoreStatus, status_of
+from atoll.core.syncer.weights import BEYOND_COUNT, BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
 
 NEWS = Reason("news", "what it has not heard yet")
 MOST_STEPS_AHEAD = 2
@@ -127,7 +127,9 @@ class SyncerCore:
         return copy.deepcopy(self.state)
 
     def durable(self) -> SyncerState:
-        """A snapshot for crash recovery. It omits open rounds, running merges and waiting cuts."""
+        """A snapshot for crash recovery. It omits open rounds, running merges and waiting
+        pseudo-gradients.
+        """
         state = self.snapshot()
         for fragment in state.fragments:
             fragment.give_up()
@@ -243,7 +245,7 @@ class SyncerCore:
         if is_newer:
             self._grant_leases(member)
             self._record_seat(member)
-            self._rounds.check_cuts(member)
+            self._rounds.check_pseudo_gradients(member)
         # If the learner hasn't acknowledged the latest news within a beat, resend the news.
         # After a step it also needs the run's progress, for its learning rate.
         is_unheard = member.heard(state.epoch) < member.told
@@ -288,14 +290,17 @@ class SyncerCore:
             return f"{len(said.origins)} origins"
         if not 0 <= said.steps_ahead <= MOST_STEPS_AHEAD:
             return f"{said.steps_ahead} steps ahead"
-        cuts = (*said.sending, *said.sent)
-        if len(cuts) > MAX_CUTS * len(self.state.fragments):
-            return f"{len(cuts)} cuts under way"
-        for cut in cuts:
-            if self.state.fragment(cut.fragment) is None:
-                return f"there is no fragment {cut.fragment}"
-            if (cut.id.learner, cut.id.incarnation) != (said.learner, said.incarnation):
-                return f"{cut.id} is not a cut of this life"
+        pseudo_gradients = (*said.sending, *said.sent)
+        if len(pseudo_gradients) > MAX_PSEUDO_GRADIENTS * len(self.state.fragments):
+            return f"{len(pseudo_gradients)} pseudo-gradients under way"
+        for pseudo_gradient in pseudo_gradients:
+            if self.state.fragment(pseudo_gradient.fragment) is None:
+                return f"there is no fragment {pseudo_gradient.fragment}"
+            if (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation) != (
+                said.learner,
+                said.incarnation,
+            ):
+                return f"{pseudo_gradient.id} is not a pseudo-gradient of this life"
         return ""
 
     def _update_busy(self, member: Member) -> bool:
@@ -362,19 +367,19 @@ class SyncerCore:
     # ------------------------------------------------------------ what the driver did
 
     def _arrived(self, event: ev.Arrived) -> None:
-        """A cut has arrived, perhaps after its learner left."""
-        cut = event.cut
-        member = self.state.roster.members.get(cut.id.learner)
-        if member is None or self.state.fragment(cut.fragment) is None:
-            text = f"cut {cut.id} of fragment {cut.fragment}"
-            self._out.refuse(cut.id.learner, "foreign", text)
+        """A pseudo-gradient has arrived, perhaps after its learner left."""
+        pseudo_gradient = event.pseudo_gradient
+        member = self.state.roster.members.get(pseudo_gradient.id.learner)
+        if member is None or self.state.fragment(pseudo_gradient.fragment) is None:
+            text = f"pseudo-gradient {pseudo_gradient.id} of fragment {pseudo_gradient.fragment}"
+            self._out.refuse(pseudo_gradient.id.learner, "foreign", text)
             return
-        if member.connected and member.incarnation == cut.id.incarnation:
+        if member.connected and member.incarnation == pseudo_gradient.id.incarnation:
             member.heard_s = self.state.now_s
-        self._rounds.arrived(cut, event.defect, member)
+        self._rounds.arrived(pseudo_gradient, event.defect, member)
 
     def _settle(self) -> None:
-        """Cuts have been merged or dropped."""
+        """Pseudo-gradients have been merged or dropped."""
         if not self._out.refused:
             self._members.release_settled()
 

@@ -11,12 +11,12 @@ learner with an invite of its own is a guest, unless its role is "trusted". Ther
     **The trusted learners run the run. Guests ride along.**
 
 A guest never counts towards K, and has no say in when a round begins or how long it lasts. It hears
-every call, and its cut waits for the next merge, like a trusted learner's late one. It supplies no
-version 0, gets no leases, and isn't waited for at the end. Guests are never compared with each
-other, so it doesn't matter how many there are, or whether they agree.
+every call, and its pseudo-gradient waits for the next merge, like a trusted learner's late one. It
+supplies no version 0, gets no leases, and isn't waited for at the end. Guests are never compared
+with each other, so it doesn't matter how many there are, or whether they agree.
 
 A guest's claims are capped twice. Each guest counts at most like the best trusted learner
-(`counted_cuts`). And together they get at most `guest_share` of a merge's weight
+(`counted`). And together they get at most `guest_share` of a merge's weight
 (`within_share`). With a share of 0.2:
 
                        trusted a, b   guests x, y, z
@@ -35,23 +35,23 @@ import math
 from collections.abc import Container, Mapping
 from dataclasses import replace
 
-from atoll.core.effects import Contribution
-from atoll.core.ids import Cut
+from atoll.core.effects import MergeTerm
+from atoll.core.ids import PseudoGradient
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.contributions import contribution_of
 from atoll.core.syncer.roster import LIVE, Member
 from atoll.core.syncer.state import Fragment, SyncerState
+from atoll.core.syncer.weights import term_of
 
 LONGER_TEXTS = 1.1
 """A guest may exceed the trusted tokens per step by this factor, as texts vary in length."""
 OUTLIERS_IN_A_ROW = 4
-"""If this many consecutive contributions disagree with the others, somebody should check the
+"""If this many consecutive pseudo-gradients disagree with the others, somebody should check the
 learner. A single one may be a fluke, such as the first one after a restart.
 """
 
 
 def is_called(state: SyncerState, fragment: Fragment, member: Member) -> bool:
-    """Whether this is a guest that should send a cut for the fragment's open round."""
+    """Whether this is a guest that should send a pseudo-gradient for the fragment's open round."""
     is_asked = fragment.round is not None and member.state == LIVE and member.name in state.guests
     return is_asked and member.answered[fragment.number] < fragment.round_number
 
@@ -86,48 +86,58 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
     return {name: guests[name] or usual for name in members if name in guests}
 
 
-def counted_cuts(state: SyncerState, fragment: Fragment, cuts: dict[str, Cut]) -> dict[str, Cut]:
-    """The cuts, with each guest's steps and tokens capped.
+def counted(
+    state: SyncerState, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
+) -> dict[str, PseudoGradient]:
+    """The pseudo-gradients, with each guest's steps and tokens capped.
 
     For each version since its last merge, a guest is credited with at most as many steps as a
     trusted learner has in this merge.
     """
-    capped = dict(cuts)
-    most_steps = _highest_trusted({name: cut.steps for name, cut in cuts.items()}, state.guests)
+    capped = dict(pseudo_gradients)
+    most_steps = _highest_trusted(
+        {name: pseudo_gradient.steps for name, pseudo_gradient in pseudo_gradients.items()},
+        state.guests,
+    )
     for name, limit in _token_limits(state).items():
-        if name not in cuts:
+        if name not in pseudo_gradients:
             continue
-        cut, mark = cuts[name], fragment.marks.get(name)
-        num_versions = fragment.version + 1 - (mark.version if mark else cut.base)
-        steps = int(min(cut.steps, num_versions * most_steps))
-        tokens = max(1, round(steps * min(cut.tokens / cut.steps, limit)))
-        capped[name] = replace(cut, steps=steps, end_token=cut.first_token + tokens)
+        pseudo_gradient, mark = pseudo_gradients[name], fragment.marks.get(name)
+        num_versions = fragment.version + 1 - (mark.version if mark else pseudo_gradient.base)
+        steps = int(min(pseudo_gradient.steps, num_versions * most_steps))
+        tokens = max(1, round(steps * min(pseudo_gradient.tokens / pseudo_gradient.steps, limit)))
+        capped[name] = replace(
+            pseudo_gradient, steps=steps, end_token=pseudo_gradient.first_token + tokens
+        )
     return capped
 
 
-def contributions(
+def terms(
     state: SyncerState,
     settings: ProtocolSettings,
     fragment: Fragment,
-    cuts: dict[str, Cut],
-    counted: dict[str, Cut],
-) -> list[Contribution]:
-    """The contributions to a merge, sorted by learner, with the weights of the `counted` cuts.
+    pseudo_gradients: dict[str, PseudoGradient],
+    counted: dict[str, PseudoGradient],
+) -> list[MergeTerm]:
+    """The terms of a merge, sorted by learner, with the weights of the `counted`
+    pseudo-gradients.
 
     A guest that keeps being left out gets no weight, so that it takes none from the other guests.
     Its work is still judged, and counts again once it agrees.
     """
 
-    def made_of(cut: Cut) -> Contribution:
-        return contribution_of(cut, fragment.version, settings, fragment.needed_steps)
+    def made_of(pseudo_gradient: PseudoGradient) -> MergeTerm:
+        return term_of(pseudo_gradient, fragment.version, settings, fragment.needed_steps)
 
     weights = {}
-    for name, cut in counted.items():
+    for name, pseudo_gradient in counted.items():
         is_out = name in state.guests and state.roster.members[name].outliers >= OUTLIERS_IN_A_ROW
-        weights[name] = 0.0 if is_out else made_of(cut).weight
+        weights[name] = 0.0 if is_out else made_of(pseudo_gradient).weight
     weights = within_share(weights, state.guests, settings.guest_share)
-    made = {name: made_of(cut) for name, cut in sorted(cuts.items())}
+    made = {
+        name: made_of(pseudo_gradient) for name, pseudo_gradient in sorted(pseudo_gradients.items())
+    }
     return [
-        replace(contribution, weight=weights[name], is_guest=name in state.guests)
-        for name, contribution in made.items()
+        replace(term, weight=weights[name], is_guest=name in state.guests)
+        for name, term in made.items()
     ]

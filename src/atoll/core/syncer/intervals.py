@@ -19,10 +19,10 @@ download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can st
 that time a site beside the syncer would make several versions, and the thin link would need minutes
 to download each of them.
 
-**Limits follow the sync interval**: how old a cut may be, how much it weighs, and how long a round
-may take. If a link recovers and the sync interval falls from 204 to 24, cuts of 204 steps are still
-on their way. So limits use the longest sync interval of a fragment's last few rounds
-(`Fragment.needed_steps`).
+**Limits follow the sync interval**: how old a pseudo-gradient may be, how much it weighs, and how
+long a round may take. If a link recovers and the sync interval falls from 204 to 24,
+pseudo-gradients of 204 steps are still on their way. So limits use the longest sync interval of a
+fragment's last few rounds (`Fragment.needed_steps`).
 """
 
 from __future__ import annotations
@@ -111,10 +111,13 @@ def is_being_measured(member: Member, state: SyncerState, settings: ProtocolSett
         return True
     if said.up_bytes_s:
         return False
-    for cut in said.sending:
-        # The report may be older than the cut's arrival.
-        fragment = state.fragments[cut.fragment]
-        if not fragment.has(cut.id) and refusal(cut, fragment, member, settings) is None:
+    for pseudo_gradient in said.sending:
+        # The report may be older than the pseudo-gradient's arrival.
+        fragment = state.fragments[pseudo_gradient.fragment]
+        if (
+            not fragment.has(pseudo_gradient.id)
+            and refusal(pseudo_gradient, fragment, member, settings) is None
+        ):
             return True
     return False
 
@@ -182,11 +185,15 @@ def _links_of(
 
 
 def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
-    """Whether a learner's cuts queue for its link, as they do after a sudden fall in its speed.
+    """Whether a learner's pseudo-gradients queue for its link, as they do after a sudden fall in
+    its speed.
 
     Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
     """
-    calls_s = [state.fragments[cut.fragment].called_s(cut.call) for cut in member.said.sending]
+    calls_s = [
+        state.fragments[pseudo_gradient.fragment].called_s(pseudo_gradient.call)
+        for pseudo_gradient in member.said.sending
+    ]
     steps_s = (2 * member.said.steps_ahead - 1) * member.step_s  # until it has cut
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
 

@@ -6,9 +6,9 @@ its name goes to the newest process that asks for it, and the old process can't 
 
 A learner that loses its connection keeps its place for a while. An example with `max_away_s = 120`:
 
-    b's link goes down           b is away: nobody waits for it, but it keeps its cuts and its data
+    b's link goes down           b is away: nobody waits for it, but it keeps its work and its data
     b is back after a minute     it continues as if nothing had happened
-    b is away for two minutes    its life is over: its cuts are dropped, and others get its data
+    b is away for two minutes    its life is over: its work is dropped, and others get its data
     b is back after an hour      it learns that its life is over, and asks for a new one
 
 A learner that left on purpose keeps its data until its remaining work is merged or dropped, but for
@@ -395,9 +395,13 @@ class Members:
         if not book.held_by(life):
             return
         for fragment in self.state.fragments:
-            merging = fragment.merge.contributions if fragment.merge and with_ordered else ()
-            cuts = [work.cut.at_step for work in merging if work.cut.id.incarnation == life]
-            steps.append(max([member.through_steps.get(fragment.number, 0), *cuts]))
+            merging = fragment.merge.terms if fragment.merge and with_ordered else ()
+            pseudo_gradients = [
+                term.pseudo_gradient.at_step
+                for term in merging
+                if term.pseudo_gradient.id.incarnation == life
+            ]
+            steps.append(max([member.through_steps.get(fragment.number, 0), *pseudo_gradients]))
         for lease in book.merged_by(life, min(steps)):
             reason = Reason("read", f"lease {lease.number} is merged into every fragment")
             self.out.record("read", fields_of(lease), reason, wait=False)
@@ -561,7 +565,7 @@ class Members:
         name, incarnation = member.name, member.incarnation
         reason = Reason(code, f"{name} {ENDED_BY[code]}: {why}")
         if code != LEFT:
-            self._rounds.drop_cuts_of(name, code, f"the site {ENDED_BY[code]}: {why}")
+            self._rounds.drop_pseudo_gradients_of(name, code, f"the site {ENDED_BY[code]}: {why}")
         if incarnation == self.state.initialiser_life:
             self._phases.no_initialiser()
         self.out.add(fx.Note(reason))
@@ -573,7 +577,7 @@ class Members:
         for member in state.roster.members.values():
             self._end_leases(member)
         for name in state.roster.names(LEFT):
-            if not any(fragment.cuts_of(name) for fragment in state.fragments):
+            if not any(fragment.pseudo_gradients_of(name) for fragment in state.fragments):
                 state.forget(state.roster.members[name])
 
     def end_lives(self) -> None:

@@ -21,13 +21,13 @@ gets everything. `news_for` builds the message, as a pure function of the state.
 (`check_heard`).
 
 Every message repeats a few small items: the run's progress, the learner's leases, and the fates of
-the cuts in its latest report.
+the pseudo-gradients in its latest report.
 
-Each learner only hears about its own merged cuts. So traffic grows with the number of learners, not
-with its square.
+Each learner only hears about its own merged pseudo-gradients. So traffic grows with the number of
+learners, not with its square.
 
 **A call isn't withdrawn** when its round closes. The learner may be copying at that moment, and the
-cut can wait for the next round.
+pseudo-gradient can wait for the next round.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def news_for(
     """Everything that this learner hasn't heard yet."""
     heard = member.heard(state.epoch)
     fates = fates_of(state, settings, member)
-    # If a cut was refused, its round may still want another one: repeat the call.
+    # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
     again = {fate.fragment for fate in fates}
     again |= {fragment.number for fragment in state.fragments if ending.is_called(fragment, member)}
     fragments = [
@@ -129,40 +129,41 @@ def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.Ru
 def _fragment_news(
     state: SyncerState, fragment: Fragment, member: Member, settings: ProtocolSettings
 ) -> msg.FragmentNews:
-    merged_cut, merged_in = 0, -1
+    merged_number, merged_in = 0, -1
     call, tau = 0, 1
     mark, round = fragment.marks.get(member.name), fragment.round
     if mark is not None and mark.incarnation == member.incarnation:
-        merged_cut, merged_in = mark.cut, mark.version
+        merged_number, merged_in = mark.pseudo_gradient, mark.version
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
     elif ending.is_called(fragment, member):
         call, tau = fragment.round_number, settings.H
     return msg.FragmentNews(
-        fragment.number, fragment.version, fragment.digest, merged_cut, merged_in, call, tau
+        fragment.number, fragment.version, fragment.digest, merged_number, merged_in, call, tau
     )
 
 
 def fates_of(
     state: SyncerState, settings: ProtocolSettings, member: Member
 ) -> tuple[msg.Fate, ...]:
-    """The fates of the cuts in the learner's report that won't be merged, or must be resent.
+    """The fates of the pseudo-gradients in the learner's report that won't be merged, or must be
+    resent.
 
-    Merged cuts aren't included: they are reported with the version that contains them.
+    Merged pseudo-gradients aren't included: they are reported with the version that contains them.
     """
     fates, sending = [], member.said.sending
-    for index, cut in enumerate((*sending, *member.said.sent)):
-        fragment = state.fragments[cut.fragment]
-        if fragment.has_merged(cut.id) or fragment.has(cut.id):
+    for index, pseudo_gradient in enumerate((*sending, *member.said.sent)):
+        fragment = state.fragments[pseudo_gradient.fragment]
+        if fragment.has_merged(pseudo_gradient.id) or fragment.has(pseudo_gradient.id):
             continue
-        why = refusal(cut, fragment, member, settings)
+        why = refusal(pseudo_gradient, fragment, member, settings)
         is_sent = index >= len(sending)
         if why is None and not is_sent:
             continue  # it is on its way
         if why is None:
             why = Reason(msg.WANTED, "its bytes are not here")
         elif why.code == "dropped":
-            why = member.dropped_why[cut.fragment]
+            why = member.dropped_why[pseudo_gradient.fragment]
         text = why.sentence[:LONGEST_SENTENCE]
-        fates.append(msg.Fate(cut.id.number, cut.fragment, why.code, text))
+        fates.append(msg.Fate(pseudo_gradient.id.number, pseudo_gradient.fragment, why.code, text))
     return tuple(fates)

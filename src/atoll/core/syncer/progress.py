@@ -25,9 +25,9 @@ import math
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import intervals, shares
 from atoll.core.syncer.causes import UNSENT
-from atoll.core.syncer.contributions import are_steps_credible, credible_tokens
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
+from atoll.core.syncer.weights import are_steps_credible, credible_tokens
 
 MISSED_CALLS = 4
 """If a fragment was called so often since a site's last merge, its work isn't getting through."""
@@ -109,8 +109,12 @@ def settled_step(member: Member, fragment: Fragment) -> int:
 
 def sent_step(member: Member, fragment: Fragment) -> int:
     """The same with the work that has arrived, and waits to be merged."""
-    cuts = fragment.cuts_of(member.name)
-    steps = [cut.at_step for cut in cuts if cut.id.incarnation == member.incarnation]
+    pseudo_gradients = fragment.pseudo_gradients_of(member.name)
+    steps = [
+        pseudo_gradient.at_step
+        for pseudo_gradient in pseudo_gradients
+        if pseudo_gradient.id.incarnation == member.incarnation
+    ]
     return max([settled_step(member, fragment), *steps])
 
 

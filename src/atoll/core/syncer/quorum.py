@@ -5,19 +5,21 @@ learners are left out. If it closes late, the fast ones train for longer on an o
 
 **It closes** as soon as one of these is true:
 
-1. All live learners that were called have sent their cuts. Learners with no work in any recent
-   version aren't waited for. Otherwise a learner that never sends anything would delay every round.
+1. All live learners that were called have sent their pseudo-gradients. Learners with no work in any
+   recent version aren't waited for. Otherwise a learner that never sends anything would delay every
+   round.
 2. `grace_s` has passed since the quorum was reached. The quorum is K learners that together have at
    least half of the tokens expected from live learners. K is 1 by default, so without the token
    requirement one fast learner would close every round alone.
 3. K learners are in, but with less than half of the tokens, and `longest_grace_s` has passed. Such
    a round is *thin*.
 4. The deadline has passed, and every loop has had the steps that it needs to answer (`is_early`).
-   With the cuts of K learners the round is merged. With fewer it is abandoned, and its cuts wait
-   for the next one. Without a deadline, a learner that hangs could block the fragment forever.
+   With the pseudo-gradients of K learners the round is merged. With fewer it is abandoned, and its
+   pseudo-gradients wait for the next one. Without a deadline, a learner that hangs could block the
+   fragment forever.
 
-Late cuts from earlier rounds are included in the merge, but can't close a round before its
-deadline. If they could, the learners that are on time for this round would miss it.
+Late pseudo-gradients from earlier rounds are included in the merge, but can't close a round before
+its deadline. If they could, the learners that are on time for this round would miss it.
 
 `timing.py` works out these times. Guests are no part of a round (`guests.py`).
 """
@@ -29,7 +31,7 @@ from dataclasses import dataclass, field
 
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.core.reasons import Reason
 from atoll.core.syncer.roster import Member
 
@@ -41,8 +43,8 @@ ABANDONED = "abandoned"
 class Round:
     """One call of one fragment, until it closes.
 
-    `expected` has the tokens that each called learner should have, `arrived` the cuts for this
-    round, `missing` the learners that it waits for. `enough_s` is when K learners were in,
+    `expected` has the tokens that each called learner should have, `arrived` the pseudo-gradients
+    for this round, `missing` the learners that it waits for. `enough_s` is when K learners were in,
     `quorum_s` when the quorum was complete.
     """
 
@@ -53,7 +55,7 @@ class Round:
     longest_grace_s: float
     tau: int = 1
     expected: dict[str, int] = field(default_factory=dict)
-    arrived: dict[str, Cut] = field(default_factory=dict)
+    arrived: dict[str, PseudoGradient] = field(default_factory=dict)
     missing: dict[str, int] = field(default_factory=dict)
     expected_tokens: int = 0
     arrived_tokens: int = 0
@@ -74,15 +76,15 @@ class Round:
         )
 
     def awaits(self, name: str) -> bool:
-        """Whether this learner was called, and its cut hasn't arrived."""
+        """Whether this learner was called, and its pseudo-gradient hasn't arrived."""
         return name in self.expected and name not in self.arrived
 
-    def arrive(self, name: str, cut: Cut) -> None:
-        """A cut for this round has arrived."""
+    def arrive(self, name: str, pseudo_gradient: PseudoGradient) -> None:
+        """A pseudo-gradient for this round has arrived."""
         assert self.awaits(name), "nobody arrives uncalled, or twice"
-        self.arrived[name] = cut
-        # Count what was expected, not what the cut has. A cut may carry the work of several rounds,
-        # and would then complete the quorum alone.
+        self.arrived[name] = pseudo_gradient
+        # Count what was expected, not what the pseudo-gradient has. It may carry the
+        # work of several rounds, and would then complete the quorum alone.
         self.arrived_tokens += self.expected[name]
         if name in self.missing:
             del self.missing[name]

@@ -34,7 +34,8 @@ class Member:
 
     Lists are indexed by fragment. `through` is the token count up to which its work is merged,
     `called_tokens` its count at the last call, `answered` the last round that it answered,
-    `dropped` the newest cut that was dropped although it was valid, and `dropped_why` the reason.
+    `dropped` the newest pseudo-gradient that was dropped although it was valid, and `dropped_why`
+    the reason.
     """
 
     name: str
@@ -70,22 +71,22 @@ class Member:
     warning: str = ""
     """What is wrong with its work, for the people at that site."""
     outliers: int = 0
-    """How many of its latest contributions in a row disagreed with the others' work."""
+    """How many of its latest pseudo-gradients in a row disagreed with the others' work."""
     in_place_of: str = ""
     """The missing site that it replaces, see `state.py`."""
     was_away: bool = False
     began_s: float = -NEVER
     """When this life began; minus infinity after a syncer restart."""
     step_tokens: float = 0.0
-    """Tokens per step in its last merged cut; 0 before the first."""
+    """Tokens per step in its last merged pseudo-gradient; 0 before the first."""
     arrive_s: float = 0.0
-    """Smoothed time from a call to the arrival of its cut."""
+    """Smoothed time from a call to the arrival of its pseudo-gradient."""
     merged_tokens: int = 0
-    """The tokens of its merged cuts, added up over all fragments."""
+    """The tokens of its merged pseudo-gradients, added up over all fragments."""
     through_steps: dict[int, int] = field(default_factory=dict)
     """Like `through`, in steps."""
     counts: float = 1.0
-    """The part of its last merged cut that counted, see `shares.py`."""
+    """The part of its last merged pseudo-gradient that counted, see `shares.py`."""
     unmerged: float = 0.0
     """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
     timed_step: int = 2

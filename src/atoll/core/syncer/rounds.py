@@ -1,23 +1,24 @@
-"""The rounds of each fragment at the syncer: call it, collect cuts, merge them, publish the result.
+"""The rounds of each fragment at the syncer: call it, collect pseudo-gradients, merge them, publish
+the result.
 
     at rest          until the fragment is due. Then a round begins       `call_due`
-    a round is open  until enough cuts are in, or its deadline passes     `_close_if_over`
+    a round is open  until enough have arrived, or its deadline passes    `_close_if_over`
     merging          until the new version is on disk. Then publish it    `merged`
     at rest          with the new version
 
 Each fragment goes through these stages independently.
 
-**A late cut isn't lost.** An example: a, b and c are called for round 12. The round closes without
-c, so version 5 has the work of a and b. A moment later, c's cut 30 arrives. It is kept as a
-*fallback*, and then
+**A late pseudo-gradient isn't lost.** An example: a, b and c are called for round 12. The round
+closes without c, so version 5 has the work of a and b. A moment later, c's pseudo-gradient 30
+arrives. It is kept as a *fallback*, and then
 
-    round 13 closes with no new cut from c   cut 30 is merged with the others' cuts
-    or c sends cut 31 for round 13           cut 31 has all the work of cut 30, which is dropped as
-                                             "replaced"
+    round 13 closes with nothing new from c   number 30 is merged with the others' pseudo-gradients
+    or c sends number 31 for round 13         31 has all the work of 30, which is dropped as
+                                              "replaced"
 
-**Whether a cut may be merged** (`admission.py`) is checked three times: when the
-learner announces the cut (to avoid a wasted upload), when the cut arrives, and when its round
-closes. New versions can change the answer in between.
+**Whether a pseudo-gradient may be merged** (`admission.py`) is checked three times: when the
+learner announces it (to avoid a wasted upload), when it arrives, and when its round closes. New
+versions can change the answer in between.
 
 **At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
 `final`, and no longer changes.
@@ -32,32 +33,34 @@ from atoll.core import events as ev
 from atoll.core.arithmetic import median, smooth
 from atoll.core.backoff import next_pause_s
 from atoll.core.events import NEVER
-from atoll.core.ids import Cut, Mark
+from atoll.core.ids import Mark, PseudoGradient
 from atoll.core.messages import WANTED
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import ending, guests, progress, shares, timing
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import OUTLIER, enumerated, sentence
-from atoll.core.syncer.contributions import (
-    capped_sum,
-    usual_step,
-    weight_of,
-    why_implausible,
-    with_room_left,
-)
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.news import fates_of
 from atoll.core.syncer.quorum import ABANDONED, THIN, Round
 from atoll.core.syncer.roster import LIVE, Member
 from atoll.core.syncer.state import FINISHING, TRAINING, Fragment, SyncerState
 from atoll.core.syncer.status import awaited
+from atoll.core.syncer.weights import (
+    capped_sum,
+    usual_step,
+    weight_of,
+    why_implausible,
+    with_room_left,
+)
 
 CALLS_REMEMBERED = 8
-"""Call times to keep. A cut that is several rounds late still shows how long its learner takes."""
+"""Call times to keep. A pseudo-gradient that is several rounds late still shows how long its
+learner takes.
+"""
 INTERVALS_REMEMBERED = 3
-"""A fragment's limits use the longest of this many sync intervals, because a cut may be a round
-late.
+"""A fragment's limits use the longest of this many sync intervals, because a pseudo-gradient may be
+a round late.
 """
 MERGES_REMEMBERED = 3
 RECENT_VERSIONS = 3
@@ -147,8 +150,8 @@ class Rounds:
 
     def _expect(self, round: Round, index: int, member: Member) -> None:
         """Call this learner, and expect all the tokens that it has trained since the last call."""
-        # Expect at least 1. Before the first reports every count is 0, and a single cut would
-        # complete the quorum.
+        # Expect at least 1. Before the first reports every count is 0, and a single pseudo-gradient
+        # would complete the quorum.
         round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
         round.called_steps[member.name] = member.step
         member.called_tokens[index] = member.tokens
@@ -178,15 +181,15 @@ class Rounds:
                 self._expect(round, fragment.number, member)
                 self.mark_changed(fragment, [member.name])
 
-    def drop_cuts_of(self, name: str, code: str, sentence: str) -> None:
-        """A life was lost or replaced: drop its cuts."""
+    def drop_pseudo_gradients_of(self, name: str, code: str, sentence: str) -> None:
+        """A life was lost or replaced: drop its pseudo-gradients."""
         for fragment in self.state.fragments:
-            cut = fragment.fallback.pop(name, None)
+            pseudo_gradient = fragment.fallback.pop(name, None)
             if fragment.round is not None:
-                cut = fragment.round.arrived.pop(name, cut)
+                pseudo_gradient = fragment.round.arrived.pop(name, pseudo_gradient)
                 fragment.round.expected.pop(name, None)
-            if cut is not None:
-                self._drop(cut, Reason(code, sentence))
+            if pseudo_gradient is not None:
+                self._drop(pseudo_gradient, Reason(code, sentence))
 
     def recount(self, changed: Member | None = None) -> None:
         """Update which learners open rounds wait for, and whether there are enough."""
@@ -215,65 +218,77 @@ class Rounds:
 
     # ------------------------------------------------------------ what arrives
 
-    def check_cuts(self, member: Member) -> None:
-        """Check the cuts listed in a learner's report. Tell the learner immediately which ones
-        won't be merged, so that it stops sending them, and which ones to send again.
+    def check_pseudo_gradients(self, member: Member) -> None:
+        """Check the pseudo-gradients listed in a learner's report. Tell the learner immediately
+        which ones won't be merged, so that it stops sending them, and which ones to send again.
         """
         for fate in fates_of(self.state, self.settings, member):
             self.out.notify([member.name])
             if fate.code != WANTED:
                 self.state.fragments[fate.fragment].refused = fate.sentence
 
-    def arrived(self, cut: Cut, defect: str, member: Member) -> None:
-        """A cut has arrived, from a learner that takes part or has just left."""
-        fragment, name = self.state.fragments[cut.fragment], member.name
-        if fragment.has(cut.id):
-            self.out.refuse(name, "duplicate", f"cut {cut.id} has already arrived")
+    def arrived(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> None:
+        """A pseudo-gradient has arrived, from a learner that takes part or has just left."""
+        fragment, name = self.state.fragments[pseudo_gradient.fragment], member.name
+        if fragment.has(pseudo_gradient.id):
+            self.out.refuse(
+                name, "duplicate", f"pseudo-gradient {pseudo_gradient.id} has already arrived"
+            )
             return
-        self._measure_arrival(fragment, cut, member)
-        # Keep only each learner's newest cut, because it contains the work of the earlier ones. It
-        # goes into the open round if it answers that round, and otherwise becomes the fallback.
+        self._measure_arrival(fragment, pseudo_gradient, member)
+        # Keep only each learner's newest pseudo-gradient, because it contains the work of the
+        # earlier ones. It goes into the open round if it answers that round, and otherwise becomes
+        # the fallback.
         open_round, kept = fragment.round, fragment.fallback
         if open_round is not None and name in open_round.arrived:
             kept = open_round.arrived
         other = kept.get(name)
-        reason = self._refusal(cut, fragment)
+        reason = self._refusal(pseudo_gradient, fragment)
         if reason is None:
-            reason = why_implausible(cut, member, self.state.usual_step, self._now)
+            reason = why_implausible(pseudo_gradient, member, self.state.usual_step, self._now)
         if reason is None and defect:
-            reason = Reason(defect, f"the data in {cut.id} was rejected: {defect}")
-        if reason is None and other is not None and other.id.number > cut.id.number:
+            reason = Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
+        if reason is None and other is not None and other.id.number > pseudo_gradient.id.number:
             reason = _replaced_by(other)
         if reason is not None:
-            self._drop(cut, reason)
+            self._drop(pseudo_gradient, reason)
             return
         if other is not None:
-            self._drop(other, _replaced_by(cut))
-        if open_round is not None and cut.call == open_round.number and open_round.awaits(name):
+            self._drop(other, _replaced_by(pseudo_gradient))
+        if (
+            open_round is not None
+            and pseudo_gradient.call == open_round.number
+            and open_round.awaits(name)
+        ):
             fragment.fallback.pop(name, None)
-            open_round.arrive(name, cut)
+            open_round.arrive(name, pseudo_gradient)
             self._close_if_over(fragment)
         else:
-            kept[name] = cut
+            kept[name] = pseudo_gradient
 
-    def _measure_arrival(self, fragment: Fragment, cut: Cut, member: Member) -> None:
-        """Measure how long this learner takes from call to arrival, even if the cut is late or
-        refused. This determines how long rounds wait. A call isn't measured if the learner hadn't
-        trained yet, because it was still downloading the model.
+    def _measure_arrival(
+        self, fragment: Fragment, pseudo_gradient: PseudoGradient, member: Member
+    ) -> None:
+        """Measure how long this learner takes from call to arrival, even if the pseudo-gradient is
+        late or refused. This determines how long rounds wait. A call isn't measured if the learner
+        hadn't trained yet, because it was still downloading the model.
         """
         index = fragment.number
-        took_s = self._now - fragment.called_s(cut.call)
-        is_first = cut.id.incarnation == member.incarnation and cut.call > member.answered[index]
+        took_s = self._now - fragment.called_s(pseudo_gradient.call)
+        is_first = (
+            pseudo_gradient.id.incarnation == member.incarnation
+            and pseudo_gradient.call > member.answered[index]
+        )
         if is_first and took_s >= 0:
-            member.answered[index] = cut.call
+            member.answered[index] = pseudo_gradient.call
             if member.called_tokens[index] > 0:
                 member.arrive_s = smooth(member.arrive_s, took_s)
 
-    def _refusal(self, cut: Cut, fragment: Fragment) -> Reason | None:
-        member = self.state.roster.members.get(cut.id.learner)
+    def _refusal(self, pseudo_gradient: PseudoGradient, fragment: Fragment) -> Reason | None:
+        member = self.state.roster.members.get(pseudo_gradient.id.learner)
         if member is None:
-            return Reason(LIFE_OVER, f"{cut.id.learner} is no longer in the run")
-        return refusal(cut, fragment, member, self.settings)
+            return Reason(LIFE_OVER, f"{pseudo_gradient.id.learner} is no longer in the run")
+        return refusal(pseudo_gradient, fragment, member, self.settings)
 
     # ------------------------------------------------------------ closing rounds
 
@@ -310,7 +325,7 @@ class Rounds:
             self._abandon(fragment, round, reason)
 
     def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
-        """End a round without a merge. Its cuts wait for the next round."""
+        """End a round without a merge. Its pseudo-gradients wait for the next round."""
         fragment.round = None
         fragment.fallback.update(round.arrived)
         self.state.tally.abandoned += 1
@@ -318,27 +333,25 @@ class Rounds:
         self.out.note(reason.code, reason.sentence + missing)
 
     def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
-        """Order the merge of a round's cuts and the fragment's fallbacks."""
+        """Order the merge of a round's pseudo-gradients and the fragment's fallbacks."""
         assert fragment.merge is None, "a round and a merge at once"
         self._drop_outdated(fragment)
-        cuts = round.arrived | fragment.fallback
+        pseudo_gradients = round.arrived | fragment.fallback
         fragment.fallback, fragment.closed_s = {}, self._now
-        self._tally_round(round, cuts)
-        counted = guests.counted_cuts(self.state, fragment, cuts)
-        contributions = guests.contributions(self.state, self.settings, fragment, cuts, counted)
+        self._tally_round(round, pseudo_gradients)
+        counted = guests.counted(self.state, fragment, pseudo_gradients)
+        terms = guests.terms(self.state, self.settings, fragment, pseudo_gradients, counted)
         if shares.sharing(self.state, self.run):
-            scaled, leads = shares.counted(
-                self.state, self.settings, self.run, fragment, contributions
-            )
+            scaled, leads = shares.counted(self.state, self.settings, self.run, fragment, terms)
         else:
-            scaled = with_room_left(contributions, self._weight_to_come(fragment, cuts))
+            scaled = with_room_left(terms, self._weight_to_come(fragment, pseudo_gradients))
             leads = ()
         tokens, spent = self._totals_with(fragment, counted, scaled)
         fragment.merge = fx.Merge(
             fragment=fragment.number,
             version=fragment.version + 1,
             round=round.number,
-            contributions=scaled,
+            terms=scaled,
             merged_tokens=tokens,
             reason=reason,
             spent=spent,
@@ -347,49 +360,58 @@ class Rounds:
         )
         self.out.add(fragment.merge)
 
-    def _tally_round(self, round: Round, cuts: dict[str, Cut]) -> None:
+    def _tally_round(self, round: Round, pseudo_gradients: dict[str, PseudoGradient]) -> None:
         """Update the statistics. No decision depends on them."""
         tally, members = self.state.tally, self.state.roster.members
         live = [name for name in round.expected if name in members and members[name].state == LIVE]
-        tally.learners_live += len({*live, *cuts})
+        tally.learners_live += len({*live, *pseudo_gradients})
         if round.quorum_s < NEVER:
             tally.grace_s += round.grace_s
             tally.waited_s += self._now - round.quorum_s
 
     def _totals_with(
-        self, fragment: Fragment, cuts: dict[str, Cut], contributions: Iterable[fx.Contribution]
+        self,
+        fragment: Fragment,
+        pseudo_gradients: dict[str, PseudoGradient],
+        terms: Iterable[fx.MergeTerm],
     ) -> tuple[int, int]:
-        """The fragment's merged tokens and spent budget, once these cuts are merged."""
+        """The fragment's merged tokens and spent budget, once these pseudo-gradients are merged."""
         tokens, spent = fragment.merged_tokens, fragment.spent
         usual, length = self.state.usual_step.tokens, self.state.length.total(self.run)
-        for contribution in contributions:
-            name = contribution.cut.id.learner
-            member, cut = self.state.roster.members[name], cuts[name]
+        for term in terms:
+            name = term.pseudo_gradient.id.learner
+            member, pseudo_gradient = self.state.roster.members[name], pseudo_gradients[name]
             # Bad work is only detected during the merge, after its tokens have been counted. To
-            # make up for that, the learner's next cut isn't counted. Otherwise one broken or lying
-            # learner out of eight would use up an eighth of the budget.
+            # make up for that, the learner's next pseudo-gradient isn't counted. Otherwise one
+            # broken or lying learner out of eight would use up an eighth of the budget.
             if member.outliers:
                 continue
             # Until a learner has had work merged that agrees with the others' work, its tokens per
             # step are capped at the usual number. Otherwise it could end the run early.
-            num_tokens = cut.tokens
-            if member.has_stopped and cut.at_step == member.step and name not in self.state.guests:
+            num_tokens = pseudo_gradient.tokens
+            if (
+                member.has_stopped
+                and pseudo_gradient.at_step == member.step
+                and name not in self.state.guests
+            ):
                 # Several processes only add up a step's tokens after they have cut.
-                num_tokens = max(num_tokens, member.tokens - cut.first_token)
+                num_tokens = max(num_tokens, member.tokens - pseudo_gradient.first_token)
             if usual and not member.step_tokens:
-                num_tokens = min(num_tokens, round(usual * cut.steps))
-            if contribution.counts:
+                num_tokens = min(num_tokens, round(usual * pseudo_gradient.steps))
+            if term.counts:
                 tokens = capped_sum(tokens, num_tokens)
             if name not in self.state.guests:
                 size = self.state.worth_of(member, self.run)
-                cost = cut.steps * size if self.run.unit == "steps" else num_tokens
-                spent = capped_sum(spent, round(contribution.counts * cost))
+                cost = pseudo_gradient.steps * size if self.run.unit == "steps" else num_tokens
+                spent = capped_sum(spent, round(term.counts * cost))
         if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
             spent = max(fragment.spent, length // 2)
             self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
         return tokens, spent
 
-    def _weight_to_come(self, fragment: Fragment, cuts: dict[str, Cut]) -> float:
+    def _weight_to_come(
+        self, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
+    ) -> float:
         """The weight of work that trusted learners will send for a later round.
 
         For a learner with no merged work yet, tokens per step are capped at the usual number.
@@ -398,10 +420,20 @@ class Rounds:
         if self.settings.unmerged == "drop":
             return 0.0
         quorum_s, weight = timing.quorum_step_s(self.state, self.settings), 0.0
-        trusted = [cut for name, cut in cuts.items() if name not in self.state.guests]
-        usual = self.state.usual_step.tokens or median([cut.tokens / cut.steps for cut in trusted])
+        trusted = [
+            pseudo_gradient
+            for name, pseudo_gradient in pseudo_gradients.items()
+            if name not in self.state.guests
+        ]
+        usual = self.state.usual_step.tokens or median(
+            [pseudo_gradient.tokens / pseudo_gradient.steps for pseudo_gradient in trusted]
+        )
         for member in self.state.trusted_live():
-            if _was_merged_lately(fragment, member) and member.name not in cuts and member.step > 0:
+            if (
+                _was_merged_lately(fragment, member)
+                and member.name not in pseudo_gradients
+                and member.step > 0
+            ):
                 # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
                 speed = quorum_s / max(quorum_s, member.step_s) if quorum_s > 0 else 1.0
                 steps = speed * self.settings.interval_steps(
@@ -412,21 +444,23 @@ class Rounds:
         return weight
 
     def merge_work_of(self, names: Iterable[str]) -> None:
-        """Merge the work of these departed learners now, if there are enough cuts, instead of
-        waiting for a round to close.
+        """Merge the work of these departed learners now, if there are enough pseudo-gradients,
+        instead of waiting for a round to close.
         """
         for fragment in self.state.fragments:
-            if fragment.merge is None and any(fragment.cuts_of(name) for name in names):
+            if fragment.merge is None and any(fragment.pseudo_gradients_of(name) for name in names):
                 self._merge_what_is_here(fragment, SENDERS_LEFT)
 
     def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
-        """Merge the cuts that have arrived, without waiting. Returns False if there are too few."""
+        """Merge the pseudo-gradients that have arrived, without waiting. Returns False if there are
+        too few.
+        """
         self._drop_outdated(fragment)
         round = fragment.round
         if round is None:  # only fallbacks are here, so make up a round that ends at once
             round = Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
-        cuts = round.arrived | fragment.fallback
-        if len(cuts.keys() - self.state.guests.keys()) < self._needed():
+        pseudo_gradients = round.arrived | fragment.fallback
+        if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._needed():
             return False
         fragment.round = None
         self._close(fragment, round, reason)
@@ -445,8 +479,8 @@ class Rounds:
         self.state.is_new_model = event.is_new_model
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
-        for contribution in merge.contributions:
-            member = self.state.roster.present(contribution.cut.id.learner)
+        for term in merge.terms:
+            member = self.state.roster.present(term.pseudo_gradient.id.learner)
             if member is None:
                 continue
             member.outliers = member.outliers + 1 if member.name in event.outliers else 0
@@ -457,8 +491,8 @@ class Rounds:
         self._watch_shares(merge, event)
         self._publish(fragment)
         self._drop_outdated(fragment)
-        for contribution in merge.contributions:
-            member = self.state.roster.members.get(contribution.cut.id.learner)
+        for term in merge.terms:
+            member = self.state.roster.members.get(term.pseudo_gradient.id.learner)
             if member is not None:
                 progress.recount(self.state, self.settings, self.run, member)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
@@ -474,7 +508,7 @@ class Rounds:
             if sign:
                 self.make_up_for_shares(sign)
                 self.out.note("non-iid", shares.choice(state, run))
-        is_held = not any(work.counts for work in merge.contributions if not work.is_guest)
+        is_held = not any(term.counts for term in merge.terms if not term.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
         if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
             behind = shares.behind(state, run, state.fragments[merge.fragment])
@@ -495,7 +529,7 @@ class Rounds:
             self.out.note("length", text)
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
-        """A merge failed. Try again later, unless these contributions can't be merged."""
+        """A merge failed. Try again later, unless these pseudo-gradients can't be merged."""
         merge = self._asked_for(event)
         if merge is None:
             return
@@ -509,10 +543,10 @@ class Rounds:
             )
             self.out.note(event.code, text)
             return
-        for contribution in merge.contributions:
-            cut = contribution.cut
-            text = f"merging {cut.id} with others failed: {event.detail}"
-            self._drop(cut, Reason(event.code, text))
+        for term in merge.terms:
+            pseudo_gradient = term.pseudo_gradient
+            text = f"merging {pseudo_gradient.id} with others failed: {event.detail}"
+            self._drop(pseudo_gradient, Reason(event.code, text))
         fragment.merge = None
         self.state.tally.abandoned += 1
         self.call_due()
@@ -539,24 +573,26 @@ class Rounds:
         self.state.merged = over_fragments([other.merged_tokens for other in fragments])
         self.state.spent = over_fragments([other.spent for other in fragments])
         shares.tally(self.state, self.run, merge, spent_before)
-        for contribution in merge.contributions:
-            cut = contribution.cut
-            name, incarnation = cut.id.learner, cut.id.incarnation
-            fragment.marks[name] = Mark(incarnation, cut.id.number, merge.version)
+        for term in merge.terms:
+            pseudo_gradient = term.pseudo_gradient
+            name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation
+            fragment.marks[name] = Mark(incarnation, pseudo_gradient.id.number, merge.version)
             member = self.state.roster.members.get(name)
             if member is not None and member.incarnation == incarnation:
-                assert cut.end_token > member.through[fragment.number], "work is counted once"
-                member.through[fragment.number] = cut.end_token
-                member.through_steps[fragment.number] = cut.at_step
-                member.counts = contribution.counts
-                member.merged_tokens = capped_sum(member.merged_tokens, cut.tokens)
-                member.step_tokens = cut.tokens / cut.steps
+                assert pseudo_gradient.end_token > member.through[fragment.number], (
+                    "work is counted once"
+                )
+                member.through[fragment.number] = pseudo_gradient.end_token
+                member.through_steps[fragment.number] = pseudo_gradient.at_step
+                member.counts = term.counts
+                member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
+                member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
                 member.merged_s = self._now
-                self.state.count_tokens(member, cut.end_token, cut.at_step)
-        if merge.contributions:
+                self.state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
+        if merge.terms:
             tally.merges += 1
-            tally.solo += int(len(merge.contributions) == 1)
-            tally.learners_merged += len(merge.contributions)
+            tally.solo += int(len(merge.terms) == 1)
+            tally.learners_merged += len(merge.terms)
 
     # ------------------------------------------------------------ published
 
@@ -572,50 +608,70 @@ class Rounds:
 
     # ------------------------------------------------------------ dropped
 
-    def _drop(self, cut: Cut, reason: Reason) -> None:
-        dropped, fragment = self.state.tally.dropped, self.state.fragments[cut.fragment]
+    def _drop(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
+        dropped, fragment = self.state.tally.dropped, self.state.fragments[pseudo_gradient.fragment]
         dropped[reason.code] = dropped.get(reason.code, 0) + 1
-        if self._refusal(cut, fragment) is None:
-            # Remember the drop, so that the same cut is refused if it is uploaded again.
-            member = self.state.roster.members[cut.id.learner]
-            member.dropped[cut.fragment], member.dropped_why[cut.fragment] = cut.id.number, reason
-        if not fragment.has_merged(cut.id):
+        if self._refusal(pseudo_gradient, fragment) is None:
+            # Remember the drop, so that the same pseudo-gradient is refused if it is uploaded
+            # again.
+            member = self.state.roster.members[pseudo_gradient.id.learner]
+            (
+                member.dropped[pseudo_gradient.fragment],
+                member.dropped_why[pseudo_gradient.fragment],
+            ) = pseudo_gradient.id.number, reason
+        if not fragment.has_merged(pseudo_gradient.id):
             fragment.refused = reason.sentence
-        self.out.add(fx.Discard(cut.id, cut.fragment, reason))
-        self.out.notify([cut.id.learner])
+        self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
+        self.out.notify([pseudo_gradient.id.learner])
 
     def make_room(self) -> None:
-        """Drop the smallest fallback, a guest's if there is one. The next cut includes its work.
+        """Drop the smallest fallback, a guest's if there is one. The next pseudo-gradient includes
+        its work.
 
-        At the end of a run there is no next cut. Then merge instead, unless a merge is about to
-        free some memory anyway.
+        At the end of a run there is no next pseudo-gradient. Then merge instead, unless a merge is
+        about to free some memory anyway.
         """
         if self.state.phase == FINISHING:
             fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
             is_merging = any(fragment.merge for fragment in self.state.fragments)
             if is_merging or self._merge_what_is_here(fullest, ending.LAST_WORK):
                 return
-        waiting = [cut for fragment in self.state.fragments for cut in fragment.fallback.values()]
-        of_guests = [cut for cut in waiting if cut.id.learner in self.state.guests]
+        waiting = [
+            pseudo_gradient
+            for fragment in self.state.fragments
+            for pseudo_gradient in fragment.fallback.values()
+        ]
+        of_guests = [
+            pseudo_gradient
+            for pseudo_gradient in waiting
+            if pseudo_gradient.id.learner in self.state.guests
+        ]
         if waiting:
-            cut = min(of_guests or waiting, key=lambda cut: (cut.tokens, cut.id.learner))
-            del self.state.fragments[cut.fragment].fallback[cut.id.learner]
+            pseudo_gradient = min(
+                of_guests or waiting,
+                key=lambda pseudo_gradient: (pseudo_gradient.tokens, pseudo_gradient.id.learner),
+            )
+            del self.state.fragments[pseudo_gradient.fragment].fallback[pseudo_gradient.id.learner]
             self._drop(
-                cut, Reason("memory", f"no memory left for {cut.id}: give the syncer more memory")
+                pseudo_gradient,
+                Reason(
+                    "memory",
+                    f"no memory left for {pseudo_gradient.id}: give the syncer more memory",
+                ),
             )
 
     def _drop_outdated(self, fragment: Fragment) -> None:
         """Drop fallbacks that can no longer be merged."""
-        for name, cut in sorted(fragment.fallback.items()):
-            why = self._refusal(cut, fragment)
+        for name, pseudo_gradient in sorted(fragment.fallback.items()):
+            why = self._refusal(pseudo_gradient, fragment)
             if why is not None:
                 del fragment.fallback[name]
-                self._drop(cut, why)
+                self._drop(pseudo_gradient, why)
 
     # ------------------------------------------------------------ the last work
 
     def stop_rounds(self) -> None:
-        """The run is ending. The cuts of open rounds wait for the rest of the work."""
+        """The run is ending. The pseudo-gradients of open rounds wait for the rest of the work."""
         for fragment in self.state.fragments:
             if fragment.round is not None:
                 fragment.fallback.update(fragment.round.arrived)
@@ -645,8 +701,8 @@ class Rounds:
         is_worth_it = any(name not in self.state.interval.too_slow for name in fragment.fallback)
         if is_worth_it and self._merge_what_is_here(fragment, ending.LAST_WORK):
             return
-        for _, cut in sorted(fragment.fallback.items()):
-            self._drop(cut, Reason("closed", "the fragment has had its last merge"))
+        for _, pseudo_gradient in sorted(fragment.fallback.items()):
+            self._drop(pseudo_gradient, Reason("closed", "the fragment has had its last merge"))
         fragment.fallback.clear()
         fragment.final = True
 
@@ -679,7 +735,7 @@ class Rounds:
             self.state.rolled_back()
         if merge.version > 0:
             # The log doesn't say how many learners were live, so count the ones that were merged.
-            self.state.tally.learners_live += len(merge.contributions)
+            self.state.tally.learners_live += len(merge.terms)
             # tau isn't in the log either, so the next call may come a little early (see `_call`).
             sync_interval = self.settings.interval_steps(merge.version - 1)
             self.state.schedule.recovered(merge.fragment, sync_interval)
@@ -695,5 +751,5 @@ class Rounds:
             fragment.round_number = max(fragment.round_number, self.state.epoch << 20)
 
 
-def _replaced_by(cut: Cut) -> Reason:
-    return Reason("replaced", f"the newer cut {cut.id} has the same work")
+def _replaced_by(pseudo_gradient: PseudoGradient) -> Reason:
+    return Reason("replaced", f"the newer pseudo-gradient {pseudo_gradient.id} has the same work")

@@ -1,6 +1,6 @@
 """Each site's data counts by its share, whatever the site's speed.
 
-Normally work counts by tokens (`contributions.py`). That is right if all sites read the same kind
+Normally work counts by tokens (`weights.py`). That is right if all sites read the same kind
 of data. But if a has the cats and b the dogs, and b is six times slower, the model only learns
 cats. So if the data is non-IID (`iid.py`, or `data` in the run file), there is one rule:
 
@@ -18,8 +18,8 @@ already a round ahead:
     24, 8           8, 8      8/24 of a's work + all of b's   b's late work arrives
 
 So the run takes as long as its slowest data needs. Learners notice nothing. They keep training, and
-an install subtracts their cut as it was sent, which also removes the part that didn't count. If
-that part stayed, it would pile up, and the run would diverge.
+an install subtracts their pseudo-gradient as it was sent, which also removes the part that didn't
+count. If that part stayed, it would pile up, and the run would diverge.
 
 **Shares** come from the run file, or else from the sizes of the data sets if all are known, or else
 they are equal. With shares of 3 to 1, a may take three steps for each of b's. Sites with the same
@@ -56,7 +56,7 @@ from dataclasses import replace
 from typing import TypedDict
 
 from atoll.core.arithmetic import total
-from atoll.core.effects import Contribution, Merge
+from atoll.core.effects import Merge, MergeTerm
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import enumerated
@@ -159,24 +159,24 @@ def counted(
     settings: ProtocolSettings,
     run: RunSettings,
     fragment: Fragment,
-    contributions: list[Contribution],
-) -> tuple[tuple[Contribution, ...], tuple[tuple[str, float], ...]]:
-    """Apply the rule to a merge. Returns its contributions, and the fragment's new leads.
+    terms: list[MergeTerm],
+) -> tuple[tuple[MergeTerm, ...], tuple[tuple[str, float], ...]]:
+    """Apply the rule to a merge. Returns its pseudo-gradients, and the fragment's new leads.
 
     A *lead* says how far some data is ahead of the last, in steps of the data with the largest
     share. In that unit it stays within a round when sites come and go.
     """
     shares = shares_of(state, settings, run)
     data = _sharing_data(state, run)
-    ours = [work for work in contributions if work.cut.id.learner in data]
+    ours = [term for term in terms if term.pseudo_gradient.id.learner in data]
     if not ours:
-        return tuple(contributions), tuple(fragment.leads.items())
+        return tuple(terms), tuple(fragment.leads.items())
     before = {source: fragment.leads.get(source, 0.0) for source in shares}
     offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
-    for work in ours:
-        source = data[work.cut.id.learner]
-        steps = work.cut.steps * _relative_size(state, work.cut.id.learner)
-        offered[source] += steps * work.scale * largest / shares[source]
+    for term in ours:
+        source = data[term.pseudo_gradient.id.learner]
+        steps = term.pseudo_gradient.steps * _relative_size(state, term.pseudo_gradient.id.learner)
+        offered[source] += steps * term.scale * largest / shares[source]
     last = min(before[source] + offered[source] for source in shares)
     longest_lead = settings.interval_steps(fragment.version, fragment.needed_steps)
     limit = last + (0 if absent(state, settings, run) else longest_lead)
@@ -184,19 +184,24 @@ def counted(
 
     per_step, boosts = step_weight(state, settings, run), _boosts(state, run, shares)
     # Together the trusted ones keep their weight, so the guests' share of the merge is unchanged.
-    weight = math.fsum(work.weight for work in ours) / len(ours)
+    weight = math.fsum(term.weight for term in ours) / len(ours)
 
-    def scaled(work: Contribution) -> Contribution:
-        source = data.get(work.cut.id.learner)
+    def scaled(term: MergeTerm) -> MergeTerm:
+        source = data.get(term.pseudo_gradient.id.learner)
         if source is None:  # a guest, or a site without a share for now
-            return work
+            return term
         counts = gained[source] / offered[source]
-        wanted = counts * per_step * boosts[source] * _relative_size(state, work.cut.id.learner)
-        scale = work.scale * min(1.0, wanted) * len(ours)
-        return replace(work, weight=weight, scale=scale, counts=counts)
+        wanted = (
+            counts
+            * per_step
+            * boosts[source]
+            * _relative_size(state, term.pseudo_gradient.id.learner)
+        )
+        scale = term.scale * min(1.0, wanted) * len(ours)
+        return replace(term, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((source, max(0.0, before[source] + gained[source] - last)) for source in shares)
-    return tuple(map(scaled, contributions)), leads
+    return tuple(map(scaled, terms)), leads
 
 
 def _relative_size(state: SyncerState, name: str) -> float:
@@ -339,18 +344,20 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
             site.counted *= state.spent / spent_before
             site.work *= state.spent / spent_before
     sizes = run.fragment_sizes or (1,) * len(state.fragments)
-    for work in merge.contributions:
-        if work.cut.id.learner not in state.sites:
+    for term in merge.terms:
+        if term.pseudo_gradient.id.learner not in state.sites:
             continue
-        cut, site = work.cut, state.sites[work.cut.id.learner]
+        pseudo_gradient, site = term.pseudo_gradient, state.sites[term.pseudo_gradient.id.learner]
         site.clocks.unmerged_s = 0.0  # also if the model is held, which has its own limit
-        if work.counts:
-            steps = cut.steps * sizes[merge.fragment] / total(sizes)
+        if term.counts:
+            steps = pseudo_gradient.steps * sizes[merge.fragment] / total(sizes)
             site.steps += steps
-            site.counted += steps * work.counts
-            worth = state.length.worth_of(cut.id.learner, site.plan, run)
+            site.counted += steps * term.counts
+            worth = state.length.worth_of(pseudo_gradient.id.learner, site.plan, run)
             site.work += (
-                steps * work.counts * (cut.tokens / cut.steps if run.budget_tokens else worth)
+                steps
+                * term.counts
+                * (pseudo_gradient.tokens / pseudo_gradient.steps if run.budget_tokens else worth)
             )
 
 

@@ -34,19 +34,13 @@ from typing import TypeVar
 
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
-from atoll.core.ids import Cut, CutId, Mark, digest_of_weights
+from atoll.core.ids import Mark, PseudoGradient, PseudoGradientId, digest_of_weights
 from atoll.core.plans import Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM, outer_momentum
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.sync_interval import SyncInterval
-from atoll.core.syncer.contributions import (
-    UsualStep,
-    are_steps_credible,
-    capped_sum,
-    credible_tokens,
-)
 from atoll.core.syncer.iid import RecentLosses, Signs
 from atoll.core.syncer.leases import LeaseBook, blocks_in
 from atoll.core.syncer.length import FIRST, FOLLOWS, FOUNDS, Length, WholeLoops
@@ -54,6 +48,12 @@ from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
 from atoll.core.syncer.seats import Seats
+from atoll.core.syncer.weights import (
+    UsualStep,
+    are_steps_credible,
+    capped_sum,
+    credible_tokens,
+)
 
 _V = TypeVar("_V")
 
@@ -74,7 +74,7 @@ GAVE_UP = "its command has failed for good"
 
 @dataclass(slots=True)
 class Fragment:
-    """One fragment: its version, the round or merge under way, and waiting cuts."""
+    """One fragment: its version, the round or merge under way, and waiting pseudo-gradients."""
 
     number: int
     version: int = -1
@@ -87,7 +87,7 @@ class Fragment:
     """Tokens in all merges of this fragment. `spent` is how much of the budget they used."""
     spent: int = 0
     marks: dict[str, Mark] = field(default_factory=dict)
-    """The last merged cut of each learner."""
+    """The last merged pseudo-gradient of each learner."""
     leads: dict[str, float] = field(default_factory=dict)
     """How far each site's data is ahead, see `shares.py`."""
 
@@ -100,10 +100,10 @@ class Fragment:
     call. The last entry may still grow."""
     skipped_rounds: float = 0.0
     """Only Atoll 0.4 counted these (`syncer/recovery.py`)."""
-    fallback: dict[str, Cut] = field(default_factory=dict)
-    """Late cuts that wait for the next round, by learner."""
+    fallback: dict[str, PseudoGradient] = field(default_factory=dict)
+    """Late pseudo-gradients that wait for the next round, by learner."""
     refused: str = ""
-    """The reason for the latest refusal of a cut. Each merge clears it."""
+    """The reason for the latest refusal of a pseudo-gradient. Each merge clears it."""
 
     merge: Merge | None = None
     closed_s: float = 0.0
@@ -139,31 +139,39 @@ class Fragment:
         return self.round is None and self.merge is None
 
     def give_up(self) -> None:
-        """Discard what doesn't survive a syncer crash: the open round, the merge, waiting cuts."""
+        """Discard what doesn't survive a syncer crash: the open round, the merge, waiting
+        pseudo-gradients.
+        """
         self.round = self.merge = None
         self.retry_at_s, self.retry_pause_s = NEVER, 0.0
         self.fallback = {}
         self.in_last_round = self.final
 
-    def has(self, cut: CutId) -> bool:
-        """Whether this cut is waiting here or is being merged."""
-        return any(kept.id == cut for kept in self.cuts_of(cut.learner))
+    def has(self, id: PseudoGradientId) -> bool:
+        """Whether this pseudo-gradient is waiting here or is being merged."""
+        return any(kept.id == id for kept in self.pseudo_gradients_of(id.learner))
 
-    def has_merged(self, cut: CutId) -> bool:
-        """Whether the work of this cut is merged, perhaps as part of a newer one."""
-        mark = self.marks.get(cut.learner)
-        return bool(mark and mark.incarnation == cut.incarnation and mark.cut >= cut.number)
+    def has_merged(self, id: PseudoGradientId) -> bool:
+        """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
+        mark = self.marks.get(id.learner)
+        return bool(
+            mark and mark.incarnation == id.incarnation and mark.pseudo_gradient >= id.number
+        )
 
-    def cuts_of(self, name: str) -> list[Cut]:
-        """The cuts of this learner that may still be merged."""
-        cuts = []
+    def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:
+        """The pseudo-gradients of this learner that may still be merged."""
+        pseudo_gradients = []
         if name in self.fallback:
-            cuts.append(self.fallback[name])
+            pseudo_gradients.append(self.fallback[name])
         if self.round is not None and name in self.round.arrived:
-            cuts.append(self.round.arrived[name])
+            pseudo_gradients.append(self.round.arrived[name])
         if self.merge is not None:
-            cuts += [work.cut for work in self.merge.contributions if work.cut.id.learner == name]
-        return cuts
+            pseudo_gradients += [
+                term.pseudo_gradient
+                for term in self.merge.terms
+                if term.pseudo_gradient.id.learner == name
+            ]
+        return pseudo_gradients
 
 
 @dataclass(slots=True)
@@ -172,7 +180,7 @@ class Tally:
 
     merges: int = 0
     solo: int = 0
-    """Merges with a single contribution."""
+    """Merges with a single pseudo-gradient."""
     abandoned: int = 0
     learners_merged: int = 0
     """Summed over all merges, as is `learners_live`. Their ratio is the participation."""
@@ -329,7 +337,7 @@ class SyncerState:
     length: Length = field(default_factory=Length)
     seats: Seats = field(default_factory=Seats)
     usual_step: UsualStep = field(default_factory=UsualStep)
-    """See `contributions.why_implausible`."""
+    """See `weights.why_implausible`."""
     quorum_wait_s: float = 0.0
     """Smoothed time from call to quorum. `merge_s` runs from a round's close to its version."""
     merge_s: float = 0.0

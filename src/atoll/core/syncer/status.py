@@ -275,7 +275,7 @@ def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
 
 
 def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """Whose data the model is waiting for, unless that is just a slow site's next contribution."""
+    """Whose data the model is waiting for, unless that is a slow site's next pseudo-gradient."""
     if state.held_since_s == NEVER:
         return ""
     newest = max(state.fragments, key=lambda fragment: fragment.published_s)
@@ -304,7 +304,7 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
         late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
-        who = enumerated([work.cut.id.learner for work in merge.contributions])
+        who = enumerated([term.pseudo_gradient.id.learner for term in merge.terms])
         return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
 

@@ -6,21 +6,22 @@
     grace          how long a round waits after its quorum                       `new_round`
     the deadline   for sites that hang                                           `new_round`
 
-`schedule.py` only counts steps towards these figures, `quorum.py` counts cuts, and `intervals.py`
-measures the links. Only trusted sites matter here.
+`schedule.py` only counts steps towards these figures, `quorum.py` counts pseudo-gradients, and
+`intervals.py` measures the links. Only trusted sites matter here.
 
-**A round waits for every site that keeps up**: whose cut usually arrives within half a sync
-interval. An example: a, b and c take one step per second, and H = 24. The cuts of a and b usually
-take 2 s to arrive, c's takes 4 s, and each may take half a step more. A merge and a download take
-1.5 s. So tau is 4.5 + 1.5 = 6 steps. The grace is 0.8 of what remains of these 6 s after the usual
-times for the quorum, the merge and the download: 0.8 x (6 - 2 - 1.5) = 2 s, enough for c. If c took
-20 s, rounds wouldn't wait, and each of its cuts would be merged in the next round.
+**A round waits for every site that keeps up**: whose pseudo-gradient usually arrives within half a
+sync interval. An example: a, b and c take one step per second, and H = 24. The pseudo-gradients of
+a and b usually take 2 s to arrive, c's takes 4 s, and each may take half a step more. A merge and a
+download take 1.5 s. So tau is 4.5 + 1.5 = 6 steps. The grace is 0.8 of what remains of these 6 s
+after the usual times for the quorum, the merge and the download: 0.8 x (6 - 2 - 1.5) = 2 s, enough
+for c. If c took 20 s, rounds wouldn't wait, and each of its pseudo-gradients would be merged in the
+next round.
 
 The paper's recipe has the same formulas with a fixed tau, and doesn't follow the links.
 
 **The gap between calls is a time**, and not a number of steps: among many learners, there is always
 one that takes 2 more steps in just over one step's time. With P = 8 and rounds of 408 s, calls are
-51 s apart. By then the last upload has ended, so a cut doesn't grow old in a queue.
+51 s apart. By then the last upload has ended, so a pseudo-gradient doesn't grow old in a queue.
 """
 
 from __future__ import annotations
@@ -67,8 +68,9 @@ def new_round(state: SyncerState, settings: ProtocolSettings, number: int) -> Ro
     tau = settings.tau
     if tau == "auto":
         tau = _tau(live, step_s, sync_s, settings.tau_limit_steps(state.interval.steps))
-    # Just missing a long round is costly: the cut waits for the next one, and often makes the
-    # site's next upload useless. So the links get twice the time that they need for a fragment.
+    # Just missing a long round is costly: the pseudo-gradient waits for the next one, and often
+    # makes the site's next upload useless. So the links get twice the time that they need for a
+    # fragment.
     links_s = 2 * state.interval.duration_s / settings.P
     spare_s = max(0.0, tau * step_s - state.quorum_wait_s - sync_s)
     return Round(
@@ -96,7 +98,8 @@ def _tau(live: list[Member], step_s: float, sync_s: float, limit_steps: int) -> 
 
 def _longest_s(live: list[Member], settings: ProtocolSettings) -> float:
     """The limit for sites that hang. A round usually closes long before it."""
-    # The first cuts may have to queue behind version 0, so they get a whole sync interval.
+    # The first pseudo-gradients may have to queue behind version 0, so they get a whole sync
+    # interval.
     fastest_s = min((member.step_s for member in live if member.step_s), default=0.0)
     first_s = max(settings.first_round_s, settings.H * fastest_s)
     if not live or not all(member.arrive_s > 0 for member in live):

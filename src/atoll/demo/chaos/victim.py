@@ -3,7 +3,7 @@
     python -m atoll.demo.chaos.victim ORDERS NAME learner --invite ...
 
 It patches the clock, the disk and what a learner sends. The commands themselves know nothing about
-chaos, and a lie passes through encoding and the syncer's checks like any other contribution.
+chaos, and a lie passes through encoding and the syncer's checks like any other pseudo-gradient.
 """
 
 from __future__ import annotations

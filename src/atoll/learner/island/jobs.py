@@ -4,7 +4,7 @@ Each process has two threads for that. A job passes through them, and the traini
 
     before     get the job and its encoded blocks, take a buffer, prepare an install in it
     boundary   `carry_out`, in all processes between the same two steps
-    after      encode a cut, or update the shard; report to the first process; free the buffer
+    after      encode the copy, or update the shard; report to the first process; free the buffer
 
 Version 0 is read from the shard, which training doesn't touch, so those jobs skip the boundary.
 
@@ -29,7 +29,7 @@ import msgspec
 import torch
 from torch import Event
 
-from atoll.core.ids import CutId
+from atoll.core.ids import PseudoGradientId
 from atoll.learner.island.devices import HOST, on_stream, wait_for
 from atoll.learner.island.division import Portion
 from atoll.learner.island.model_access import FragmentBuffer, FragmentCopy, ModelAccess
@@ -60,7 +60,7 @@ class CutJob:
     """Copy a fragment, as cut `id`. Without a codec, copy its exact values instead of its work."""
 
     fragment: int
-    id: CutId | None = None
+    id: PseudoGradientId | None = None
     codec: Codec | None = None
     of_shard: bool = False
     """Take the exact values from the installed version, which training hasn't changed."""
@@ -73,8 +73,8 @@ class CutJob:
 
 @dataclass(eq=False, slots=True)
 class InstallJob:
-    """Install a version by `rule`, "set" or "keep". `accepted` is this learner's cut in that
-    version, which counts `scale` times.
+    """Install a version by `rule`, "set" or "keep". `accepted` is this learner's pseudo-gradient in
+    that version, which counts `scale` times.
     """
 
     fragment: int
@@ -120,7 +120,7 @@ class JobResult:
 
 
 _Files = Sequence[TileFile | None]
-"""A tile's files for an install: the accepted cut, the full copy, and the increments."""
+"""A tile's files for an install: the accepted pseudo-gradient, the full copy, the increments."""
 
 
 @dataclass(eq=False, slots=True)
@@ -431,7 +431,9 @@ class Jobs:
                 self._ranks.send(result, arrays, 0)
 
     def _collect(self, job: CutJob, own: Sequence[Encoded], not_finite: str) -> None:
-        """In the first process: receive everybody's portions of a cut, and put them together."""
+        """In the first process: receive everybody's portions of a pseudo-gradient, and put them
+        together.
+        """
         tiles = self.model.layout.tiles[job.fragment]
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
         for portion, encoded in zip(self.shard.portions[job.fragment], own, strict=False):

@@ -11,8 +11,8 @@ would count as work. Differences are taken in that dtype too: those of close val
 last addition is computed beforehand, so that the training thread makes one pass over the values.
 
 Buffers, such as BatchNorm statistics, are measurements, not work that adds up. An install always
-sets them, and a cut contains their values: differences from different versions could make a
-variance negative.
+sets them, and a pseudo-gradient contains their values: differences from different versions could
+make a variance negative.
 
 The shard is the *installed* version. It changes in place (`advance`) only after the install, so
 there is never a second copy. Nothing here touches the model: values come and go in a `Staging`.
@@ -49,7 +49,7 @@ Dtypes = Mapping[str, torch.dtype]
 
 
 class Encoded(NamedTuple):
-    """A portion of a cut: all its blocks encoded, and the shared ones also as they are."""
+    """A portion of a pseudo-gradient: its blocks encoded, and the shared ones also as they are."""
 
     file: TileFile
     shared: Tensor
@@ -103,8 +103,9 @@ class ModelShard:
         return zip(*lists, strict=True)
 
     def encode(self, fragment: int, copied: Staging | None, codec: Codec | None) -> list[Encoded]:
-        """Turn a copy of the model's values into a cut. Without a codec, encode the values
-        themselves without loss, or without a copy the installed version's. Raises NotFiniteError.
+        """Turn a copy of the model's values into a pseudo-gradient. Without a codec, encode the
+        values themselves without loss, or without a copy the installed version's. Raises
+        NotFiniteError.
         """
         found = []
         for portion, values, windows in self._portions_of(fragment):

@@ -311,7 +311,7 @@ function totals({ tally, ...status }) {
     ["merges", tally.merges],
     ["merges with only one site", tally.solo],
     ["rounds without a merge", tally.abandoned],
-    ["contributions not merged", dropped.join(", ") || "none"],
+    ["pseudo-gradients not merged", dropped.join(", ") || "none"],
     ["time spent waiting for slow sites", `${time(tally.waited_s)} of ${time(tally.grace_s)} allowed`],
     ["total time of all sites", time(last[ASKED_S])],
     ["share of that time in merged steps (goodput)", percent(Math.min(1, last[MERGED_S] / last[ASKED_S] || 0))],

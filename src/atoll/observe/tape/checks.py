@@ -15,26 +15,28 @@ from typing import Any
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.state import HELD, OVER, READING, LearnerState
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.state import Fragment, SyncerState
 
 RULES = {
-    "counted_once": "No cut or token is merged into a fragment twice.",
+    "counted_once": "No pseudo-gradient or token is merged into a fragment twice.",
     "durable_before_visible": "No learner hears of a version before it is on disk.",
     "versions_rise_by_one": "Each version follows the one before it, and a restart loses none.",
     "one_digest_per_version": "Every copy of a version has the same digest.",
-    "every_merge_had_its_quorum": "Each version was merged from at least K contributions.",
-    "both_sides_agree": "Learners and syncer agree on each cut's contents and fate.",
+    "every_merge_had_its_quorum": "Each version was merged from at least K pseudo-gradients.",
+    "both_sides_agree": "Learners and syncer agree on each pseudo-gradient's contents and fate.",
     "epochs_rise": "The epoch increases every time a syncer starts.",
 }
 """The rules by name, as `atoll verify` prints them."""
 MAY_BE_MERGED = ("died", "left", "replaced")
-"""If a learner drops a cut for one of these reasons, it can't know whether the cut was merged."""
+"""If a learner drops a pseudo-gradient for one of these reasons, it can't know whether the
+pseudo-gradient was merged.
+"""
 
-Place = tuple[CutId, int]
-"""A cut, and its fragment."""
+Place = tuple[PseudoGradientId, int]
+"""A pseudo-gradient, and its fragment."""
 
 
 @dataclass(slots=True)
@@ -51,11 +53,11 @@ class Checks:
     """The newest version of each fragment that is on disk."""
     num_merges: int = 0
     merged_in: dict[Place, int] = field(default_factory=dict)
-    """The version that a cut went into."""
+    """The version that a pseudo-gradient went into."""
     merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
     """The last merged token, for each learner, life and fragment."""
     _dropped: dict[Place, str] = field(default_factory=dict)
-    _cuts: dict[Place, Cut] = field(default_factory=dict)
+    _pseudo_gradients: dict[Place, PseudoGradient] = field(default_factory=dict)
     _digests: dict[tuple[int, int], str] = field(default_factory=dict)
     _orders: dict[tuple[int, int], fx.Merge] = field(default_factory=dict)
     _epochs: dict[str, int] = field(default_factory=dict)
@@ -84,7 +86,7 @@ class Checks:
                 case fx.Merge():
                     self._ordered(effect)
                 case fx.Upload():
-                    self._described(effect.cut)
+                    self._described(effect.pseudo_gradient)
                 case fx.Send():
                     self._announced(party, effect.message)
                 case fx.Forget() if not is_over:
@@ -98,7 +100,7 @@ class Checks:
     # ------------------------------------------------------------ versions
 
     def _saved(self, fragment: int, version: int, digest: str) -> None:
-        """A version is on disk, so the cuts that went into it now count as merged."""
+        """A version is on disk, so the pseudo-gradients that went into it now count as merged."""
         before = self.versions.get(fragment, -1)
         text = f"fragment {fragment} went from version {before} to {version}"
         self._check("versions_rise_by_one", version == before + 1, text)
@@ -107,8 +109,8 @@ class Checks:
         self._digest(fragment, version, digest)
         order = self._orders.pop((fragment, version), None)
         if order is not None:
-            for contribution in order.contributions:
-                self._merged(contribution.cut, version)
+            for term in order.terms:
+                self._merged(term.pseudo_gradient, version)
 
     def _recovered(self, event: ev.MergeRecovered) -> None:
         """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
@@ -123,10 +125,10 @@ class Checks:
         if version > known:
             self._saved(fragment, version, event.digest)
         self._digest(fragment, version, event.digest)
-        for cut in (contribution.cut for contribution in merge.contributions):
-            self.merged_in.setdefault((cut.id, fragment), version)
-            life = (cut.id.learner, cut.id.incarnation, fragment)
-            self.merged_up_to[life] = max(cut.end_token, self.merged_up_to.get(life, 0))
+        for pseudo_gradient in (term.pseudo_gradient for term in merge.terms):
+            self.merged_in.setdefault((pseudo_gradient.id, fragment), version)
+            life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation, fragment)
+            self.merged_up_to[life] = max(pseudo_gradient.end_token, self.merged_up_to.get(life, 0))
 
     def _restarted(self, party: str, epoch: int, core: Any) -> None:
         """After a restart, every version that was on disk must still be there."""
@@ -166,52 +168,59 @@ class Checks:
         text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
         self._check("one_digest_per_version", known == digest, text)
 
-    # ------------------------------------------------------------ cuts
+    # ------------------------------------------------------------ pseudo-gradients
 
     def _ordered(self, order: fx.Merge) -> None:
         self._orders[order.fragment, order.version] = order
         quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
         text = f"version {order.version} of fragment {order.fragment} was merged from "
-        text += f"{len(order.contributions)} contributions, but K is {quorum}"
-        self._check("every_merge_had_its_quorum", len(order.contributions) >= quorum, text)
-        for contribution in order.contributions:
-            self._described(contribution.cut)
+        text += f"{len(order.terms)} pseudo-gradients, but K is {quorum}"
+        self._check("every_merge_had_its_quorum", len(order.terms) >= quorum, text)
+        for term in order.terms:
+            self._described(term.pseudo_gradient)
 
-    def _merged(self, cut: Cut, version: int) -> None:
-        place, life = (cut.id, cut.fragment), (cut.id.learner, cut.id.incarnation, cut.fragment)
+    def _merged(self, pseudo_gradient: PseudoGradient, version: int) -> None:
+        id, fragment, first = (
+            pseudo_gradient.id,
+            pseudo_gradient.fragment,
+            pseudo_gradient.first_token,
+        )
+        place, life = (id, fragment), (id.learner, id.incarnation, fragment)
         known, end = self.merged_in.setdefault(place, version), self.merged_up_to.get(life, 0)
-        text = f"{cut.id} is in versions {known} and {version} of fragment {cut.fragment}"
+        text = f"{id} is in versions {known} and {version} of fragment {fragment}"
         self._check("counted_once", known == version, text)
-        text = f"{cut.id} starts at token {cut.first_token}, but fragment {cut.fragment} already "
+        text = f"{id} starts at token {first}, but fragment {fragment} already "
         text += f"has all tokens up to {end}"
-        self._check("counted_once", known != version or cut.first_token >= end, text)
-        self.merged_up_to[life] = max(end, cut.end_token)
+        self._check("counted_once", known != version or first >= end, text)
+        self.merged_up_to[life] = max(end, pseudo_gradient.end_token)
         code = self._dropped.get(place, "")
-        self._check("both_sides_agree", not code, f"{cut.id} is merged, but was dropped as {code}")
+        self._check("both_sides_agree", not code, f"{id} is merged, but was dropped as {code}")
 
-    def _described(self, cut: Cut) -> None:
-        """The learner that uploads a cut and the syncer that merges it must agree on it."""
-        known = self._cuts.setdefault((cut.id, cut.fragment), cut)
-        text = f"{cut.id} was described as {known}, and as {cut}"
-        self._check("both_sides_agree", known == cut, text)
+    def _described(self, pseudo_gradient: PseudoGradient) -> None:
+        """The learner that uploads it and the syncer that merges it must agree on it."""
+        known = self._pseudo_gradients.setdefault(
+            (pseudo_gradient.id, pseudo_gradient.fragment), pseudo_gradient
+        )
+        text = f"{pseudo_gradient.id} was described as {known}, and as {pseudo_gradient}"
+        self._check("both_sides_agree", known == pseudo_gradient, text)
 
     def _forgotten(self, forget: fx.Forget) -> None:
-        """A learner has heard the fate of a cut, and forgets it."""
-        place, code = (forget.cut, forget.fragment), forget.reason.code
+        """A learner has heard the fate of a pseudo-gradient, and forgets it."""
+        place, code = (forget.pseudo_gradient, forget.fragment), forget.reason.code
         version = self.merged_in.get(place)
         if code == "merged":
-            text = f"a learner was told that {forget.cut} was merged, but no version has it"
+            text = f"a learner was told that {place[0]} was merged, but no version has it"
             self._check("both_sides_agree", version is not None or self.has_gaps, text)
         elif code not in MAY_BE_MERGED:
             self._dropped[place] = code
-            text = f"{forget.cut} is in version {version}, but was dropped as {code}"
+            text = f"{forget.pseudo_gradient} is in version {version}, but was dropped as {code}"
             self._check("both_sides_agree", version is None, text)
 
 
 def check_learner(state: LearnerState) -> list[str]:
     """List the inconsistencies in a learner's state: in its tokens, versions and queues."""
     wrong: list[str] = []
-    cuts = 0
+    num_cuts = 0
     for holding in state.holdings:
         off = holding.ledger.balance(state.tokens) if state.phase != OVER else 0
         if off:
@@ -222,11 +231,11 @@ def check_learner(state: LearnerState) -> list[str]:
         if holding.base > holding.latest and not is_own:
             wrong.append(f"fragment {holding.number} holds a version that was never announced")
         if holding.cut is not None:
-            cuts += 1
-    if cuts > 2:
-        wrong.append(f"{cuts} cuts are ordered for one boundary")
+            num_cuts += 1
+    if num_cuts > 2:
+        wrong.append(f"{num_cuts} cuts are ordered for one boundary")
     # At most two uploads are queued, plus those that the syncer wants resent.
     wanted_again = sum(len(holding.ledger.outstanding) for holding in state.holdings)
-    if state.phase == "training" and len(state.transfers) + cuts > 2 + wanted_again:
+    if state.phase == "training" and len(state.transfers) + num_cuts > 2 + wanted_again:
         wrong.append(f"{len(state.transfers)} uploads are queued")
     return wrong

@@ -25,9 +25,9 @@ from atoll.tensors.codecs import Payload, decode
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import (
     Measured,
-    MergedWork,
+    MergedTiles,
     MergeError,
-    Work,
+    TiledPseudoGradient,
     measured,
     merged_buffers,
     peak,
@@ -47,8 +47,8 @@ AS_IT_IS = OuterSettings(lr=1.0, momentum=0.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Displacement:
-    """A contribution to a whole fragment in one codec, with the fields of its `trust.Claim`."""
+class EncodedPseudoGradient:
+    """A pseudo-gradient of a whole fragment in one codec, with the fields of its `trust.Claim`."""
 
     name: str
     codec: Codec
@@ -82,7 +82,7 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The next state, and what `trust.Verdict` says about the contributions."""
+    """The next state, and what `trust.Verdict` says about the pseudo-gradients."""
 
     state: FragmentState
     outliers: tuple[str, ...] = ()
@@ -91,17 +91,18 @@ class MergeResult:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An outer step for a fragment. Each of the `works` has all of its tiles."""
+    """An outer step for a fragment. Each of the `pseudo_gradients` has all of its tiles."""
 
     outer: OuterSettings
     rule: Rule
-    works: Sequence[Work]
+    pseudo_gradients: Sequence[TiledPseudoGradient]
 
-    def merged_work(self, group: Sequence[Tile]) -> MergedWork:
-        works = [
-            replace(work, tiles=[work.tiles[tile.number] for tile in group]) for work in self.works
+    def merged_tiles(self, group: Sequence[Tile]) -> MergedTiles:
+        pseudo_gradients = [
+            replace(pseudo_gradient, tiles=[pseudo_gradient.tiles[tile.number] for tile in group])
+            for pseudo_gradient in self.pseudo_gradients
         ]
-        return MergedWork(kernels, self.rule, group, works)
+        return MergedTiles(kernels, self.rule, group, pseudo_gradients)
 
 
 class FragmentMerger:
@@ -128,9 +129,11 @@ class FragmentMerger:
         """Take the next merge's bits from the core."""
         self._coding = order.coding
 
-    def merge(self, state: FragmentState, contributions: Sequence[Displacement]) -> MergeResult:
+    def merge(
+        self, state: FragmentState, pseudo_gradients: Sequence[EncodedPseudoGradient]
+    ) -> MergeResult:
         """The next version. Raises MergeError if it isn't finite."""
-        ordered = sorted(contributions, key=lambda contribution: contribution.name)
+        ordered = sorted(pseudo_gradients, key=lambda pseudo_gradient: pseudo_gradient.name)
         numel, outer = self.fragment.numel, self.settings.outer.at(state.version + 1)
         sent = [self._tiled(decode(part.codec, part.payload, numel)) for part in ordered]
         claims, sums = [part.claim for part in ordered], self._sums(state, sent, outer)
@@ -145,11 +148,19 @@ class FragmentMerger:
         judged = [tile.number for tile in self.tiles if not tile.is_buffer]
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
-            agreement += products(kernels, [work[tile].file for work in sent], None)
+            agreement += products(
+                kernels, [pseudo_gradient[tile].file for pseudo_gradient in sent], None
+            )
         return Sums(
-            tuple(fsum(fsum(work[tile].squares) for tile in judged) for work in sent),
+            tuple(
+                fsum(fsum(pseudo_gradient[tile].squares) for tile in judged)
+                for pseudo_gradient in sent
+            ),
             tuple(map(tuple, agreement.tolist())),
-            tuple(max((peak(work[tile].file) for tile in judged), default=0.0) for work in sent),
+            tuple(
+                max((peak(pseudo_gradient[tile].file) for tile in judged), default=0.0)
+                for pseudo_gradient in sent
+            ),
             float(state.published.values[: self.fragment.first_buffer].double().square().sum()),
             fsum(fsum(increment.squares) for increment in state.last_step) / outer.lr**2,
         )
@@ -168,18 +179,20 @@ class FragmentMerger:
         verdict: Verdict,
         guests: Sequence[bool],
     ) -> FragmentState:
-        plan = self._plan_step(state, list(map(Work, sent, verdict.parameters, guests)))
+        plan = self._plan_step(
+            state, list(map(TiledPseudoGradient, sent, verdict.parameters, guests))
+        )
         codec = codec_of(self._coding, self.settings.downlink_codec)
         values, momentum = state.published.values.clone(), tuple(map(torch.clone, state.momentum))
         step: list[Measured] = []
         for tiles in self._groups():
             if tiles[0].is_buffer:
-                files = [work[tiles[0].number].file for work in sent]
+                files = [pseudo_gradient[tiles[0].number].file for pseudo_gradient in sent]
                 terms = list(zip(files, verdict.buffers, strict=True))
                 step.append(Measured(merged_buffers(packed(tiles[0], values), terms), ()))
                 unpack_(tiles[0], step[-1].file.values(), values)
                 continue
-            merged = plan.merged_work(tiles)
+            merged = plan.merged_tiles(tiles)
             for index, tile in enumerate(tiles):
                 step.append(merged.step_(index, momentum[tile.number], plan.outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
@@ -187,8 +200,10 @@ class FragmentMerger:
         digest = version_digest(state.published.digest, digests)
         return FragmentState(Published(state.version + 1, digest, values), momentum, tuple(step))
 
-    def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
-        return Step(self.settings.outer.at(state.version + 1), self.settings.rule, works)
+    def _plan_step(
+        self, state: FragmentState, pseudo_gradients: Sequence[TiledPseudoGradient]
+    ) -> Step:
+        return Step(self.settings.outer.at(state.version + 1), self.settings.rule, pseudo_gradients)
 
     def _groups(self) -> list[list[Tile]]:
         return [list(tiles) for _, tiles in groupby(self.tiles, lambda tile: tile.group)]
@@ -212,22 +227,24 @@ class OwnMerger(FragmentMerger):
             self._outer = self._make_outer(self._parameters)
         return super().initial(theta)
 
-    def _plan_step(self, state: FragmentState, works: Sequence[Work]) -> Step:
-        step = super()._plan_step(state, works)
-        change = self._by_rule(step) if self._merge is None else self._by_function(works)
+    def _plan_step(
+        self, state: FragmentState, pseudo_gradients: Sequence[TiledPseudoGradient]
+    ) -> Step:
+        step = super()._plan_step(state, pseudo_gradients)
+        change = self._by_rule(step) if self._merge is None else self._by_function(pseudo_gradients)
         if self._outer is None:
-            return Step(step.outer, "mean", [Work(self._tiled(change), 1.0)])
+            return Step(step.outer, "mean", [TiledPseudoGradient(self._tiled(change), 1.0)])
         for parameter, piece in zip(self._parameters, self._pieces, strict=True):
             parameter.grad = -self._view(change, piece)
         before = self._exact.clone()
         self._outer.step()
-        return Step(AS_IT_IS, "mean", [Work(self._tiled(self._exact - before), 1.0)])
+        return Step(AS_IT_IS, "mean", [TiledPseudoGradient(self._tiled(self._exact - before), 1.0)])
 
     def _by_rule(self, step: Step) -> Tensor:
         change = torch.zeros(self.fragment.numel)
         for tiles in self._groups():
             if not tiles[0].is_buffer:
-                merged = step.merged_work(tiles)
+                merged = step.merged_tiles(tiles)
                 for index, tile in enumerate(tiles):
                     momentum = torch.zeros(tile.size, dtype=torch.bfloat16)
                     unpack_(
@@ -235,17 +252,21 @@ class OwnMerger(FragmentMerger):
                     )
         return change
 
-    def _by_function(self, works: Sequence[Work]) -> Tensor:
+    def _by_function(self, pseudo_gradients: Sequence[TiledPseudoGradient]) -> Tensor:
         assert self._merge is not None
-        works = [work for work in works if work.coefficient]
+        pseudo_gradients = [
+            pseudo_gradient for pseudo_gradient in pseudo_gradients if pseudo_gradient.coefficient
+        ]
         change = torch.zeros(self.fragment.numel)
-        sent = torch.zeros(len(works), self.fragment.numel)
-        for flat, work in zip(sent, works, strict=True):
+        sent = torch.zeros(len(pseudo_gradients), self.fragment.numel)
+        for flat, pseudo_gradient in zip(sent, pseudo_gradients, strict=True):
             for tile in self.tiles:
-                unpack_(tile, work.tiles[tile.number].file.values(), flat)
-        for piece in self._pieces if works else ():
+                unpack_(tile, pseudo_gradient.tiles[tile.number].file.values(), flat)
+        for piece in self._pieces if pseudo_gradients else ():
             stacked = -torch.stack([self._view(flat, piece) for flat in sent])
-            weights = torch.tensor([work.coefficient for work in works])
+            weights = torch.tensor(
+                [pseudo_gradient.coefficient for pseudo_gradient in pseudo_gradients]
+            )
             merged: object = self._merge(stacked, weights, self._name_of(piece))
             if not isinstance(merged, Tensor) or merged.shape != stacked.shape[1:]:
                 what = tuple(merged.shape) if isinstance(merged, Tensor) else type(merged).__name__

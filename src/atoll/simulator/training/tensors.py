@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from atoll.core import events as ev
 from atoll.core.effects import InstallOrder, Merge
-from atoll.core.ids import Cut
+from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
 from atoll.core.scaling import RATE
 from atoll.learner.model_files import was_loaded_by_name
@@ -29,7 +29,7 @@ from atoll.learner.scaled_steps import (
 from atoll.simulator.payload import Payload
 from atoll.simulator.training.loops import SCRIPTS
 from atoll.simulator.training.merger import (
-    Displacement,
+    EncodedPseudoGradient,
     FragmentMerger,
     FragmentState,
     MergeFunction,
@@ -62,7 +62,7 @@ class SiteProcess:
     bases: dict[int, Tensor] = field(default_factory=dict)
     """The version of each fragment that it has installed last."""
     fetched: dict[tuple[int, int], Tensor] = field(default_factory=dict)
-    cuts: dict[int, Tensor] = field(default_factory=dict)
+    pseudo_gradients: dict[int, Tensor] = field(default_factory=dict)
 
 
 class RunTensors(Payload):
@@ -178,20 +178,28 @@ class RunTensors(Payload):
             work[:first] = decode(codec, encode(codec, work[:first]), first)
         except ValueError as error:
             raise MergeError(f"the model at {learner} has infinite or NaN values") from error
-        process.cuts[number] = work
+        process.pseudo_gradients[number] = work
 
-    def upload(self, cut: Cut) -> bytes:
-        process, sends = self._processes[cut.id.learner], self._sites[cut.id.learner].sends
-        work, fragment = process.cuts[cut.id.number].clone(), self.layout.fragments[cut.fragment]
+    def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
+        process, sends = (
+            self._processes[pseudo_gradient.id.learner],
+            self._sites[pseudo_gradient.id.learner].sends,
+        )
+        work, fragment = (
+            process.pseudo_gradients[pseudo_gradient.id.number].clone(),
+            self.layout.fragments[pseudo_gradient.fragment],
+        )
         if sends is not None:
-            now = self.states[cut.fragment].published
-            change = now.values - self._before.get(cut.fragment, now.values)
+            now = self.states[pseudo_gradient.fragment].published
+            change = now.values - self._before.get(pseudo_gradient.fragment, now.values)
             work = -sends(
                 Upload(-work, now.values, change, now.version, process.progress, fragment.pieces)
             )
         first = fragment.first_buffer
-        work[first:] += process.bases[cut.fragment][first:]  # buffers are sent as values
-        self._sent[str(cut.id)] = work
+        work[first:] += process.bases[pseudo_gradient.fragment][
+            first:
+        ]  # buffers are sent as values
+        self._sent[str(pseudo_gradient.id)] = work
         return b""
 
     def fetch(self, learner: str, fragment: int, version: int) -> None:
@@ -204,13 +212,13 @@ class RunTensors(Payload):
         if order.rule == "keep":
             own = self._gather(learner, fragment) - process.bases[fragment]
             if order.scale:
-                own -= order.scale * process.cuts[order.merged_cut]
+                own -= order.scale * process.pseudo_gradients[order.merged_number]
             values[:first] += own[:first]
         scatter_(self.layout, fragment, values, process.tensors)
         process.bases[fragment] = published
 
     def forget(self, learner: str, fragment: int, number: int) -> None:
-        self._processes[learner].cuts.pop(number, None)
+        self._processes[learner].pseudo_gradients.pop(number, None)
 
     # ------------------------------------------------------------ the syncer's side
 
@@ -218,21 +226,21 @@ class RunTensors(Payload):
         self.states[fragment] = self._mergers[fragment].initial(self._gather(learner, fragment))
         return super().initial(learner, fragment)
 
-    def merge(self, order: Merge, contributions: dict[str, bytes]) -> str:
+    def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
         sync_interval = self._run.protocol.interval_steps(order.version - 1)
         state = self.states[order.fragment]
         parts = [
-            Displacement(
-                str(part.cut.id),
+            EncodedPseudoGradient(
+                str(part.pseudo_gradient.id),
                 "fp32",
-                encode("fp32", self._sent.pop(str(part.cut.id))),
+                encode("fp32", self._sent.pop(str(part.pseudo_gradient.id))),
                 part.weight,
                 part.scale,
-                part.cut.steps / sync_interval,
+                part.pseudo_gradient.steps / sync_interval,
                 is_guest=part.is_guest,
                 has_share=bool(order.leads),
             )
-            for part in order.contributions
+            for part in order.terms
         ]
         self._mergers[order.fragment].follow(order)
         merged = self._mergers[order.fragment].merge(state, parts)
@@ -240,4 +248,4 @@ class RunTensors(Payload):
         self.states[order.fragment] = merged.state
         self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
         self.cosines = merged.cosines
-        return super().merge(order, contributions)
+        return super().merge(order, bodies)

@@ -2,7 +2,7 @@
 
 **An upload** is a set of tiles, followed by a commit. `admit` lets each tile into a merger, once
 its name and size have been checked. `commit` has the mergers check what they have. When its answer
-is empty, the core has the contribution, or version 0 is in the log.
+is empty, the core has the pseudo-gradient, or version 0 is in the log.
 
 **A download** begins with `chain`, which says which files make up the newest version. `admit` only
 lets out files that are in the log.
@@ -24,19 +24,19 @@ import msgspec
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import Cut, CutId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.reasons import LIFE_OVER, Reason
-from atoll.core.syncer.contributions import MISCOUNTED
 from atoll.core.syncer.roster import Member
+from atoll.core.syncer.weights import MISCOUNTED
 from atoll.merger import MergerFailed, MergerLost
 from atoll.merger.orders import Checked, Denied, Permit, Receive, SendFile, SendFolded, TileRequest
 from atoll.protocol.constants import (
     COMMIT,
-    CONTRIBUTION,
     FRAGMENT,
     INITIAL,
     LEARNER_HEADER,
     PROTOCOL_HEADER,
+    PSEUDO_GRADIENT,
     ROOT,
     Commit,
     Committed,
@@ -63,34 +63,35 @@ READING_S = 10.0
 """How long a commit waits for the mergers to read a bucket. After that, the learner asks again."""
 
 STATUS_OF_CODE = {"closed": 410, "counted": 410, "non_finite": 422}
-"""The HTTP status for a rejected cut, by the reason's code. The default is 409."""
+"""The HTTP status for a rejected pseudo-gradient, by the reason's code. The default is 409."""
 
 _COMPUTED: dict[str, Codec] = {FOLDED: "fp32", ROUNDED: "bf16"}
 """The kinds of files that a merger computes when it is asked for them."""
-_CUT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
+_PSEUDO_GRADIENT = re.compile(r"([A-Za-z0-9_-]{1,64})\.(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,14})\Z")
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
 _TILES = re.compile(rf"{ROOT}/(?P<run>[^/]+)/(?P<rest>.+)\Z")
-_UPLOAD = re.compile(r"(?:contributions/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
+_UPLOAD = re.compile(r"(?:pseudo-gradients/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
 _FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|rounded|)([0-9]{1,9})\Z")
 
 
 @dataclass(frozen=True)
 class UploadTarget:
-    """What an upload's path refers to. Version 0 counts as cut 0 of the incarnation that sends it.
+    """What an upload's path refers to. Version 0 counts as pseudo-gradient 0 of the incarnation
+    that sends it.
 
-    `is_done` means that the cut is already merged, or version 0 is on disk, so the bytes are no
-    longer needed.
+    `is_done` means that the pseudo-gradient is already merged, or version 0 is on disk, so the
+    bytes are no longer needed.
     """
 
-    cut: CutId
+    id: PseudoGradientId
     fragment: int
     learner: str
     is_done: bool
 
     @property
     def place(self) -> str:
-        path = CONTRIBUTION if self.cut.number else INITIAL
-        return path.format(cut=self.cut, fragment=self.fragment)
+        path = PSEUDO_GRADIENT if self.id.number else INITIAL
+        return path.format(id=self.id, fragment=self.fragment)
 
 
 class TransferDesk:
@@ -112,14 +113,14 @@ class TransferDesk:
             committed = await self.commit(call)
             return Result(body=msgspec.json.encode(committed))
 
-        paths = (f"{root}/{place}/{COMMIT}" for place in (CONTRIBUTION, INITIAL))
+        paths = (f"{root}/{place}/{COMMIT}" for place in (PSEUDO_GRADIENT, INITIAL))
         commits = (Command("POST", path, commit) for path in paths)
         return [Command("GET", f"{root}/{FRAGMENT}", self.chain), *commits]
 
     # ------------------------------------------------------------ commits
 
     async def commit(self, call: Call) -> Committed:
-        """All tiles were sent. The path of version 0 names no cut."""
+        """All tiles were sent. The path of version 0 names no pseudo-gradient."""
         pass_, fragment = call.pass_, call.match["fragment"]
         num_tiles = len(self._tiles(self._fragment(fragment)))
         raw = await call.body(COMMIT_BYTES + DIGEST_BYTES * num_tiles)
@@ -127,12 +128,12 @@ class TransferDesk:
             body = msgspec.json.decode(raw, type=Commit)
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             raise Refusal(422, "malformed", f"not a commit: {error}") from error
-        target = self._target(pass_, call.learner, call.match.get("cut"), fragment)
+        target = self._target(pass_, call.learner, call.match.get("id"), fragment)
         if target.is_done:
             return Committed()
         if len(body.tiles) != num_tiles:
             raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
-        said = cut_in(body, target) if target.cut.number else None
+        said = described_in(body, target) if target.id.number else None
         if said is not None:
             self._check_tokens(said, pass_)
         reserved = self._reserve(target, pass_)
@@ -144,16 +145,17 @@ class TransferDesk:
         done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
         return done.pop().result() if done else Committed(is_reading=True)
 
-    def _check_tokens(self, cut: Cut, pass_: Pass) -> None:
-        """Raise Refusal if a cut claims more tokens than its pass allows."""
-        allowed_tokens = pass_.tokens * cut.steps  # 0 means that there is no limit
-        if 0 < allowed_tokens < cut.tokens:
+    def _check_tokens(self, pseudo_gradient: PseudoGradient, pass_: Pass) -> None:
+        """Raise Refusal if a pseudo-gradient claims more tokens than its pass allows."""
+        allowed_tokens = pass_.tokens * pseudo_gradient.steps  # 0 means that there is no limit
+        if 0 < allowed_tokens < pseudo_gradient.tokens:
+            step_tokens = pseudo_gradient.tokens / max(1, pseudo_gradient.steps)
             text = (
-                f"it claims {cut.tokens / max(1, cut.steps):,.0f} tokens per step, but its invite "
+                f"it claims {step_tokens:,.0f} tokens per step, but its invite "
                 f"allows {pass_.tokens:,}: make one with a higher limit using "
                 "`atoll invite --step-tokens`"
             )
-            self._context.notes.blame(cut.id.learner, Reason(MISCOUNTED, text))
+            self._context.notes.blame(pseudo_gradient.id.learner, Reason(MISCOUNTED, text))
             raise Refusal(422, MISCOUNTED, text)
 
     async def _check(
@@ -161,10 +163,12 @@ class TransferDesk:
         reserved: Reserved,
         target: UploadTarget,
         digests: tuple[str, ...],
-        cut: Cut | None,
+        pseudo_gradient: PseudoGradient | None,
         pass_: Pass,
     ) -> Committed:
-        """Have the mergers check an upload. Then pass the cut to the core, or log version 0."""
+        """Have the mergers check an upload. Then pass the pseudo-gradient to the core, or log
+        version 0.
+        """
         context, uploads, mergers = self._context, self._driver.uploads, self._driver.mergers
         files: tuple[str, ...] = ()
         if context.in_bucket:
@@ -182,14 +186,14 @@ class TransferDesk:
                 sizes = [bytes_of(self._tiles(target.fragment), codec) for codec in checked.codecs]
                 num_bytes = max(sizes, default=reserved.num_bytes) + checked.saved.num_bytes
                 self._reception.count_traffic(target.learner, received=num_bytes)
-            if cut is None:
+            if pseudo_gradient is None:
                 await self._take_initial(reserved, checked)
             else:
                 reserved.sealed = True
-                await self._control.answer(self._take_cut, cut, checked, pass_)
+                await self._control.answer(self._hand_to_core, pseudo_gradient, checked, pass_)
             return Committed()
         except MergerFailed as error:
-            if cut is None:
+            if pseudo_gradient is None:
                 uploads.drop(reserved.key)
             raise Refusal(507, "disk", str(error), retry_s=5) from error
         except MergerLost as error:
@@ -197,18 +201,18 @@ class TransferDesk:
         finally:
             reserved.checking, reserved.touched_s = None, time.monotonic()
 
-    def _take_cut(self, cut: Cut, checked: Checked, pass_: Pass) -> None:
-        """Hand a complete contribution to the core. Raises Refusal if it isn't needed."""
+    def _hand_to_core(self, pseudo_gradient: PseudoGradient, checked: Checked, pass_: Pass) -> None:
+        """Hand a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
         defect = "" if checked.is_finite else "non_finite"
-        if checked.codecs - {codec_of(cut.coding, self._context.settings.uplink)}:
+        if checked.codecs - {codec_of(pseudo_gradient.coding, self._context.settings.uplink)}:
             defect = "malformed"  # work with fewer bits is judged more leniently
-        self._reception.note_pass(cut.id.learner, pass_)
-        for effect in self._driver.open_run().tell(ev.Arrived(cut, defect)):
+        self._reception.note_pass(pseudo_gradient.id.learner, pass_)
+        for effect in self._driver.open_run().tell(ev.Arrived(pseudo_gradient, defect)):
             if isinstance(effect, fx.Refuse) and effect.reason.code != "duplicate":
                 stale = Reason("stale", effect.reason.sentence)
-                self._driver.uploads.drop((cut.id, cut.fragment), stale)
+                self._driver.uploads.drop((pseudo_gradient.id, pseudo_gradient.fragment), stale)
                 raise _rejection(stale)
-            if isinstance(effect, fx.Discard) and effect.cut == cut.id:
+            if isinstance(effect, fx.Discard) and effect.pseudo_gradient == pseudo_gradient.id:
                 raise _rejection(effect.reason)
 
     async def _take_initial(self, reserved: Reserved, checked: Checked) -> None:
@@ -238,33 +242,35 @@ class TransferDesk:
             return True
 
     def _target(
-        self, pass_: Pass, claimed: str, cut_text: str | None, fragment_text: str
+        self, pass_: Pass, claimed: str, id_text: str | None, fragment_text: str
     ) -> UploadTarget:
         """The upload that a path names, unless it can never be merged. The path of version 0 has no
         learner's name, so for that the `claimed` one is used.
         """
         driver, fragment = self._driver, self._fragment(fragment_text)
-        if cut_text is None:
+        if id_text is None:
             if fragment in driver.open_run().parameters.chains:
-                return UploadTarget(CutId("", 0, 0), fragment, "", is_done=True)
+                return UploadTarget(PseudoGradientId("", 0, 0), fragment, "", is_done=True)
             if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
-                cut = CutId("(version 0 from the operator)", 0, 0)
-                return UploadTarget(cut, fragment, "", is_done=False)
+                id = PseudoGradientId("(version 0 from the operator)", 0, 0)
+                return UploadTarget(id, fragment, "", is_done=False)
             initialiser = self._initialiser(claimed)
             learner = initialiser.name
             _check_name(pass_, learner)
             self._reception.check_invite(learner, pass_)
-            cut = CutId(f"(version 0 from {learner})", initialiser.incarnation, 0)
-            return UploadTarget(cut, fragment, learner, is_done=False)
-        match = _CUT.match(cut_text)
+            id = PseudoGradientId(f"(version 0 from {learner})", initialiser.incarnation, 0)
+            return UploadTarget(id, fragment, learner, is_done=False)
+        match = _PSEUDO_GRADIENT.match(id_text)
         if match is None:
-            raise Refusal(404, "unknown_path", "a cut is named learner.incarnation.number")
-        cut = CutId(match[1], int(match[2]), int(match[3]))
-        _check_name(pass_, cut.learner)
-        is_done = driver.uploads.find((cut, fragment)) is None and self._is_merged(cut, fragment)
+            raise Refusal(
+                404, "unknown_path", "a pseudo-gradient is named learner.incarnation.number"
+            )
+        id = PseudoGradientId(match[1], int(match[2]), int(match[3]))
+        _check_name(pass_, id.learner)
+        is_done = driver.uploads.find((id, fragment)) is None and self._is_merged(id, fragment)
         if not is_done:
-            self._reception.check_invite(cut.learner, pass_)
-        return UploadTarget(cut, fragment, cut.learner, is_done)
+            self._reception.check_invite(id.learner, pass_)
+        return UploadTarget(id, fragment, id.learner, is_done)
 
     def _initialiser(self, claimed: str) -> Member:
         """The learner that sends version 0: the `claimed` one, or the initialiser if the request
@@ -276,36 +282,40 @@ class TransferDesk:
             raise Refusal(409, "not_initialiser", "it wasn't asked for the initial weights")
         return member
 
-    def _is_merged(self, cut: CutId, number: int) -> bool:
-        """For a cut that isn't in memory: True if it was merged, False if it should be uploaded.
+    def _is_merged(self, id: PseudoGradientId, number: int) -> bool:
+        """For a pseudo-gradient that isn't in memory: True if it was merged, False if it should be
+        uploaded.
 
-        Raises Refusal if it can never be merged, which avoids a wasted upload. Only the cut's ID is
-        known at this point. The core does the full check when the cut arrives (`admission.py`).
+        Raises Refusal if it can never be merged, which avoids a wasted upload. Only the
+        pseudo-gradient's ID is known at this point. The core does the full check when the
+        pseudo-gradient arrives (`admission.py`).
         """
-        fate = self._driver.uploads.fate((cut, number))
+        fate = self._driver.uploads.fate((id, number))
         if fate == MERGED:
             return True
         if fate is not None:
             raise _rejection(fate)
         state = self._driver.open_run().state
-        fragment, member = state.fragments[number], state.roster.members.get(cut.learner)
-        if fragment.has_merged(cut):
-            mark = fragment.marks[cut.learner]
-            if mark.cut == cut.number:
+        fragment, member = state.fragments[number], state.roster.members.get(id.learner)
+        if fragment.has_merged(id):
+            mark = fragment.marks[id.learner]
+            if mark.pseudo_gradient == id.number:
                 return True
-            raise _rejection(Reason("counted", f"version {mark.version} has a newer cut"))
-        if member is None or member.incarnation != cut.incarnation:
-            raise _rejection(Reason(LIFE_OVER, f"{cut} is from before {cut.learner} rejoined"))
+            raise _rejection(
+                Reason("counted", f"version {mark.version} has a newer pseudo-gradient")
+            )
+        if member is None or member.incarnation != id.incarnation:
+            raise _rejection(Reason(LIFE_OVER, f"{id} is from before {id.learner} rejoined"))
         if fragment.final:
             raise _rejection(Reason("closed", f"fragment {number} has had its last merge"))
         return False
 
     def _reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
-        uploads, key = self._driver.uploads, (target.cut, target.fragment)
+        uploads, key = self._driver.uploads, (target.id, target.fragment)
         reserved = uploads.find(key)
         if reserved is not None:
             return reserved
-        if not target.cut.number:
+        if not target.id.number:
             return uploads.open(key, 0, into=self._context.log.new_name(target.fragment, 0, ALL))
         num_bytes = bytes_of(self._tiles(target.fragment), self._context.settings.uplink)
         try:
@@ -386,8 +396,8 @@ class TransferDesk:
         if tiles and tiles["run"] == self._context.settings.run.run:
             upload, file = _UPLOAD.match(tiles["rest"]), _FILE.match(tiles["rest"])
             if request.method == "PUT" and upload:
-                cut, fragment, tile = upload.groups()
-                target = self._target(pass_, learner, cut, fragment)
+                id_text, fragment, tile = upload.groups()
+                target = self._target(pass_, learner, id_text, fragment)
                 return self._receive(request, pass_, target, tile)
             if request.method == "GET" and file:
                 return self._send(*file.groups())
@@ -404,7 +414,7 @@ class TransferDesk:
             raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
         length = request.headers.get("content-length")
         sizes = [tile.file_bytes(codec) for codec in uplink_codecs(self._context.settings.uplink)]
-        if not target.cut.number:
+        if not target.id.number:
             sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
         if length is None:
             raise Refusal(411, "length", "the Content-Length header is missing")
@@ -435,7 +445,7 @@ class TransferDesk:
 
 
 def _rejection(reason: Reason) -> Refusal:
-    """The answer for a cut that won't be merged."""
+    """The answer for a pseudo-gradient that won't be merged."""
     return Refusal(STATUS_OF_CODE.get(reason.code, 409), reason.code, reason.sentence)
 
 
@@ -453,17 +463,18 @@ def _check_name(pass_: Pass, learner: str) -> None:
         raise Refusal(403, "name", text)
 
 
-def cut_in(body: Commit, target: UploadTarget) -> Cut:
-    """The cut in a commit. It has to match the one in the path."""
+def described_in(body: Commit, target: UploadTarget) -> PseudoGradient:
+    """The pseudo-gradient in a commit. It has to match the one in the path."""
     try:
-        cut = msgspec.json.decode(body.cut, type=Cut)
-        check_limits(cut)
+        pseudo_gradient = msgspec.json.decode(body.pseudo_gradient, type=PseudoGradient)
+        check_limits(pseudo_gradient)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Refusal(422, "malformed", f"not the fields of a cut: {error}") from error
-    if (cut.id, cut.fragment) != (target.cut, target.fragment):
-        text = f"the path is for {target.cut}/{target.fragment}, the body {cut.id}/{cut.fragment}"
+        raise Refusal(422, "malformed", f"not the fields of a pseudo-gradient: {error}") from error
+    if (pseudo_gradient.id, pseudo_gradient.fragment) != (target.id, target.fragment):
+        text = f"the path is for {target.id}/{target.fragment}, "
+        text += f"the body {pseudo_gradient.id}/{pseudo_gradient.fragment}"
         raise Refusal(422, "malformed", text)
-    return cut
+    return pseudo_gradient
 
 
 def _log_unless_refusal(error: Exception) -> None:

@@ -1,6 +1,7 @@
-"""Whether a cut is plausible, how much it weighs, and how it is scaled.
+"""Whether a pseudo-gradient is plausible, how much it weighs, and how it is scaled.
 
-**Plausible**: `why_implausible` returns the reason for rejecting a cut, if there is one.
+**Plausible**: `why_implausible` returns the reason for rejecting a pseudo-gradient, if there is
+one.
 
 **Weight** = tokens * (tokens / steps), for at most a sync interval, as in the paper: how much was
 trained, times the size of a batch, because larger batches are less noisy. An example with H = 24
@@ -28,8 +29,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from atoll.core.arithmetic import median
-from atoll.core.effects import Contribution
-from atoll.core.ids import Cut
+from atoll.core.effects import MergeTerm
+from atoll.core.ids import PseudoGradient
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.roster import Member
@@ -47,9 +48,9 @@ BEYOND_TIME_S = 30 * 86400.0
 """No step or download takes this long. Longer times are refused."""
 MIN_STEP_S = 1e-9
 """No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
-MAX_CUTS = 16
-"""The most cuts per fragment that a report may list. A learner normally has one or two. The limit
-exists because each is checked after every event that concerns the learner.
+MAX_PSEUDO_GRADIENTS = 16
+"""The most pseudo-gradients per fragment that a report may list. A learner normally has one or two.
+The limit exists because each is checked after every event that concerns the learner.
 """
 MISCOUNTED = "miscounted"
 UNUSUAL = 64
@@ -88,26 +89,32 @@ def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
     return usual_s <= 0 or steps <= UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s
 
 
-def why_implausible(cut: Cut, member: Member, usual: UsualStep, now_s: float) -> Reason | None:
-    """Why a learner can't have trained what this cut claims; None if it can have.
+def why_implausible(
+    pseudo_gradient: PseudoGradient, member: Member, usual: UsualStep, now_s: float
+) -> Reason | None:
+    """Why a learner can't have trained what this pseudo-gradient claims; None if it can have.
 
     More tokens mean more weight, and use up the run's budget. So a loop that passes a running total
     to `step` would end the run early, and drown out the other learners.
 
-    Say that the others train on 2,000 tokens per step, in 0.5 s. Then a cut of 24 steps may claim
-    64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim
-    1,000 + 64 * 10 / 0.5 = 2,280 steps.
+    Say that the others train on 2,000 tokens per step, in 0.5 s. Then a pseudo-gradient of 24 steps
+    may claim 64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim 1,000 +
+    64 * 10 / 0.5 = 2,280 steps.
     """
-    if credible_tokens(cut.tokens, cut.steps, usual.tokens) < cut.tokens:
+    if (
+        credible_tokens(pseudo_gradient.tokens, pseudo_gradient.steps, usual.tokens)
+        < pseudo_gradient.tokens
+    ):
         text = (
-            f"it claims {cut.tokens / cut.steps:,.0f} tokens per step, but {usual.tokens:,.0f} is "
-            "typical in this run: pass step() this step's token count, not a running total"
+            f"it claims {pseudo_gradient.tokens / pseudo_gradient.steps:,.0f} tokens per step, "
+            f"but {usual.tokens:,.0f} is typical in this run: pass step() this step's token "
+            "count, not a running total"
         )
         return Reason(MISCOUNTED, text)
     there_s = now_s - member.began_s
-    if not are_steps_credible(cut.at_step, there_s, usual.took_s):
+    if not are_steps_credible(pseudo_gradient.at_step, there_s, usual.took_s):
         text = (
-            f"it claims {cut.at_step:,} steps in {there_s:,.0f} s, but a step takes "
+            f"it claims {pseudo_gradient.at_step:,} steps in {there_s:,.0f} s, but a step takes "
             f"{usual.took_s:.3g} s in this run: call step() once after each optimizer step"
         )
         return Reason(MISCOUNTED, text)
@@ -121,15 +128,19 @@ def capped_sum(count: int, tokens: int) -> int:
     return min(count + tokens, BEYOND_COUNT)
 
 
-def contribution_of(
-    cut: Cut, version: int, settings: ProtocolSettings, needed_steps: int = 0
-) -> Contribution:
-    """What a cut contributes to the merge after `version`."""
-    assert cut.steps > 0 and cut.tokens > 0
+def term_of(
+    pseudo_gradient: PseudoGradient, version: int, settings: ProtocolSettings, needed_steps: int = 0
+) -> MergeTerm:
+    """What a pseudo-gradient contributes to the merge after `version`."""
+    assert pseudo_gradient.steps > 0 and pseudo_gradient.tokens > 0
     sync_interval = settings.interval_steps(version, needed_steps)
-    weight = weight_of(min(cut.steps, sync_interval), cut.tokens / cut.steps)
-    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * sync_interval / cut.steps))
-    return Contribution(cut, weight, min(share, scale_of(cut, version, settings)))
+    weight = weight_of(
+        min(pseudo_gradient.steps, sync_interval), pseudo_gradient.tokens / pseudo_gradient.steps
+    )
+    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * sync_interval / pseudo_gradient.steps))
+    return MergeTerm(
+        pseudo_gradient, weight, min(share, scale_of(pseudo_gradient, version, settings))
+    )
 
 
 def weight_of(steps: float, tokens_per_step: float) -> float:
@@ -137,20 +148,18 @@ def weight_of(steps: float, tokens_per_step: float) -> float:
     return steps * tokens_per_step * tokens_per_step
 
 
-def with_room_left(
-    contributions: list[Contribution], weight_to_come: float
-) -> tuple[Contribution, ...]:
+def with_room_left(terms: list[MergeTerm], weight_to_come: float) -> tuple[MergeTerm, ...]:
     """Scale them by their share of the total weight, which includes work still to come.
 
     Guests count on neither side. Otherwise they could scale down the others' work by staying away.
     """
-    inside = math.fsum(work.weight for work in contributions if not work.is_guest)
+    inside = math.fsum(term.weight for term in terms if not term.is_guest)
     share = inside / (inside + weight_to_come)
-    return tuple(replace(work, scale=work.scale * share) for work in contributions)
+    return tuple(replace(term, scale=term.scale * share) for term in terms)
 
 
-def scale_of(cut: Cut, version: int, settings: ProtocolSettings) -> float:
-    """The factor for a cut's work in the merge after `version`."""
+def scale_of(pseudo_gradient: PseudoGradient, version: int, settings: ProtocolSettings) -> float:
+    """The factor for a pseudo-gradient's work in the merge after `version`."""
     if settings.unmerged == "carry":
         return 1.0
-    return min(1.0, settings.interval_steps(version) / cut.steps)
+    return min(1.0, settings.interval_steps(version) / pseudo_gradient.steps)
