@@ -4,7 +4,7 @@ For each release, `kept/` has a small run, its run file, and its export.
 If a version has to break compatibility, raise FORMAT or PROTOCOL, and say so in the changelog. A
 new release adds its folder:
 
-    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.5.0
+    PYTHONPATH=src:tests python tests/upgrades/test_upgrades.py 0.6.0
 """
 
 from __future__ import annotations
