@@ -138,7 +138,7 @@ test-engines: $(EXTRAS_STAMP)
 	$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
-	@PYTHONPATH=tests $(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
+	@PYTHONPATH=tests:scripts $(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
 
 test-gpu: $(STAMP)
 	@$(BIN)/python scripts/gpu_report.py

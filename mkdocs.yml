@@ -78,6 +78,7 @@ nav:
       - How it works: docs/method.md
       - Try your own method: docs/simulate.md
       - Results: docs/results.md
+      - When to use something else: docs/alternatives.md
   - Reference:
       - Settings: docs/settings.md
       - Commands: docs/commands.md

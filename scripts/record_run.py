@@ -182,16 +182,16 @@ def svg_of(frames: list[Frame]) -> str:
         title = f'<text y="21" fill="#9da7b3">{escape(frame.title)}</text>'
         drawn.append(f'<g transform="translate({number * width + MARGIN})">{title}{used}</g>')
     defined = [f'<g id="{id}">{"".join(starmap(_text, line))}</g>' for line, id in ids.items()]
+    size = f'width="{width}" height="{height}"'
     last = f"transform:translateX({-(len(frames) - 1) * width}px)"
     return "\n".join(
         [
-            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" '
-            f'width="{width}" height="{height}">',
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" {size}>',
             '<style>text{font:14px "DejaVu Sans Mono",Menlo,Consolas,monospace;white-space:pre}',
             f"#film{{{last};animation:play {total_s:.1f}s step-end infinite}}",
             "@media (prefers-reduced-motion){#film{animation:none}}",
             f"@keyframes play{{{''.join(stops)}}}</style>",
-            f'<rect width="{width}" height="{height}" fill="#0d1117"/>',
+            f'<rect {size} fill="#0d1117"/>',
             f'<rect width="{width}" height="{BAR}" fill="#21262d"/><defs>',
             *defined,
             '</defs><g id="film">',

@@ -186,6 +186,13 @@ def test_commands_in_the_docs_run(page: Path, reader: Reader) -> None:
         pytest.skip("the other commands work, but rsync isn't installed")
 
 
+def test_recording_shows_the_commands_of_the_readme() -> None:
+    first = next(block for block in BLOCKS if block.page.name == "README.md")
+    commands = [line for line in first.text.splitlines() if line.startswith("atoll ")]
+    picture = (ROOT / "docs/pictures/run.svg").read_text(encoding="utf-8")
+    assert re.findall(r">\$ (atoll .*?)<", picture) == commands, "run scripts/record_run.py"
+
+
 @pytest.mark.heavy
 @pytest.mark.timeout(1800)
 def test_first_run_of_the_readme_works(tmp_path: Path) -> None:

@@ -1,19 +1,31 @@
-"""The two tables in docs/trainers.md. Each row of the suite replaces its own line in both."""
+"""The two tables in docs/trainers.md, and the brief one in the README.
+
+Each row of the suite replaces its own line in the first two. The third is made from the first.
+"""
 
 from __future__ import annotations
 
+import re
 import subprocess
 
+import write_reference
 from trainers.play import Player
 from trainers.row import HERE, all_rows
 from trainers.verdict import Alone, Together, judge, share_of_different
 
 PAGE = HERE.parents[1] / "docs" / "trainers.md"
+README = HERE.parents[1] / "README.md"
 RESULTS = ("trainer", "result", "rows at each site", "different rows", "gain: export / own files")
 DETAILS = ("trainer", "versions", "example", "replaced", "rows", "loss alone", "rounds")
 LIBRARIES = ("transformers", "accelerate")
 """Their versions matter to Atoll as much as the trainer's."""
 LONGEST_REASON = 90
+IN_BRIEF = {
+    "works with": "works with one mark",
+    "works": "works as it is",
+    "**silently wrong**: the model is worse": "runs, but **its model is worse**",
+}
+"""The README's words for a result that begins like this. Any other is shown as it is."""
 
 
 def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]:
@@ -68,6 +80,26 @@ def write(cells: dict[str, str]) -> None:
         by_title[cells["trainer"]] = _line(tuple(cells[heading] for heading in headings))
         lines[first:end] = [by_title[title] for title in titles if title in by_title]
     PAGE.write_text("\n".join(lines))
+    README.write_text(readme())
+
+
+def readme() -> str:
+    """The README as it should be. Its table has a line for each result, the most common first."""
+    lines = PAGE.read_text().split("\n")
+    first = lines.index(_line(RESULTS)) + 2
+    names: dict[str, list[str]] = {}
+    gains: dict[str, list[int]] = {}
+    for line in lines[first : lines.index("", first)]:
+        title, result, *_, gain = line.strip("| ").split(" | ")
+        result = next((IN_BRIEF[start] for start in IN_BRIEF if result.startswith(start)), result)
+        names.setdefault(result, []).append(title.partition(",")[0])
+        gains.setdefault(result, []).extend(map(int, re.findall(r"(-?\d+)% /", gain)))
+    table = [_line(("trainer", "result", "share of one machine's gain")), "|---|---|---|"]
+    for result in sorted(names, key=lambda result: -len(names[result])):
+        ends = sorted({min(gains[result]), max(gains[result])}) if gains[result] else []
+        gain = f"{' to '.join(map(str, ends))}%" if ends else "–"
+        table.append(_line((", ".join(dict.fromkeys(names[result])), result, gain)))
+    return write_reference.filled(README, {"trainers": "\n".join(table)})
 
 
 def _line(cells: tuple[str, ...]) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import warm
+from trainers import table
 from trainers.received import Process, Received, read_probe
 from trainers.row import HERE, all_rows
 from trainers.verdict import Alone, Together, judge
@@ -82,3 +83,7 @@ def test_probe_only_counts_rows_that_reach_a_backward_pass(tmp_path: Path) -> No
         [sys.executable, "-c", TRAINS], env=warm.cold(os.environ | variables), check=True
     )
     assert read_probe(tmp_path, str).processes == [Process("alone", [11, 9], [0.5, 0.5])]
+
+
+def test_readme_says_what_the_suite_has_found() -> None:
+    assert table.README.read_text() == table.readme()
