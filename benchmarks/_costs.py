@@ -136,13 +136,13 @@ def measure(tapes: Tapes, began_s: float, storm_s: float) -> Measured:
                     if event.step:
                         measured.stepped_s.setdefault(life, at_s)
                 case ev.MergeRecovered():
-                    for pseudo_gradient in (part.pseudo_gradient for part in event.merge.terms):
+                    for pseudo_gradient in (term.pseudo_gradient for term in event.merge.terms):
                         life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation)
                         measured.merged_up_to(
                             life, pseudo_gradient.fragment, pseudo_gradient.end_token
                         )
                 case ev.Merged() if order := orders.pop((event.fragment, event.version), None):
-                    for pseudo_gradient in (part.pseudo_gradient for part in order.terms):
+                    for pseudo_gradient in (term.pseudo_gradient for term in order.terms):
                         life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation)
                         measured.merged_up_to(
                             life,

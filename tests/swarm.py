@@ -295,11 +295,9 @@ class OwnData(Payload):
         return {"loss": self.dice.gauss(4.0 if is_high else 0.5, 0.1)}
 
     def merge(self, order: Merge, terms: dict[str, bytes]) -> str:
-        ours = [part for part in order.terms if part.pseudo_gradient.id.learner in self.trusted]
+        ours = [part for part in order.terms if part.learner in self.trusted]
         cosine = -0.3 if self.sign == "cosine" else 0.0
-        self.cosines = tuple(
-            (part.pseudo_gradient.id.learner, cosine) for part in ours if len(ours) > 1
-        )
+        self.cosines = tuple((part.learner, cosine) for part in ours if len(ours) > 1)
         assert all(0 <= part.counts <= 1 for part in order.terms), "steps count more than once"
         assert all(0 <= p.scale / len(ours) <= 1 + 1e-9 for p in ours), "work is amplified"
         # Only the data of sites that have joined can be compared.
@@ -308,7 +306,7 @@ class OwnData(Payload):
         needed_steps = self.needed_steps[order.fragment]
         self.longest_interval = max(self.longest_interval, needed_steps)
         for part in ours if order.leads else ():
-            data = self.data[part.pseudo_gradient.id.learner]
+            data = self.data[part.learner]
             usual = term_of(part.pseudo_gradient, order.version - 1, self.settings, needed_steps)
             steps = part.counts * part.pseudo_gradient.steps * usual.scale
             gained[data] += steps / self.sizes.get(data, 1.0)
@@ -450,7 +448,7 @@ def expect_progress(world: World, slower: float = 1.0) -> None:
         if min(rounds) < max(2, max(rounds) // 2):
             return f"merges by fragment {rounds}"
         recent = list(world.checks.merged_in)[merged_before:]
-        merged = {(pseudo_gradient.learner, fragment) for pseudo_gradient, fragment in recent}
+        merged = {(each.learner, fragment) for each, fragment in recent}
         told = {*world.syncer.core.state.interval.too_slow}  # any other site has to count
         wanted = {(name, p) for name in able if name not in told for p in range(settings.P)}
         return f"nothing merged of {sorted(wanted - merged)}" if wanted - merged else ""
@@ -542,9 +540,7 @@ def _keeps_up(node: LearnerNode, world: World) -> bool:
     """
     fastest_s = min(each.island.step_s for each in world.learners.values())
     link, step_s = node.island.link, node.island.step_s
-    if (
-        node.island.num_processes > 1
-    ):  # the pseudo-gradient and the install each wait for another step
+    if node.island.num_processes > 1:  # the cut and the install each wait for another step
         step_s *= 3
     there_and_back_s = 2 * (link.bulk_s + link.delay_s + link.jitter_s) + 4 * link.delay_s + step_s
     if world.settings.unmerged == "drop" and 4 * step_s > world.settings.H * fastest_s:

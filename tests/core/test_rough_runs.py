@@ -77,7 +77,7 @@ class RoughNode(LearnerNode):
 
     def tell(self, event: ev.LearnerEvent) -> None:
         if isinstance(event, ev.Uploaded) and self._happens():
-            event = ev.UploadFailed(event.pseudo_gradient, "the answer was lost", final=False)
+            event = ev.UploadFailed(event.id, "the answer was lost", final=False)
         super().tell(event)
 
     def _happens(self) -> bool:
@@ -118,20 +118,13 @@ class RoughWorld(World):
                 installs = {order.fragment for order in of(orders, fx.InstallOrder)}
                 assert installs == {held.number for held in state.holdings if held.install}
             ledgers = [holding.ledger for holding in state.holdings if state.phase != OVER]
-            pseudo_gradients = [
-                pseudo_gradient for ledger in ledgers for pseudo_gradient in ledger.outstanding
-            ]
-            assert kept == {
-                (pseudo_gradient.fragment, pseudo_gradient.id.number)
-                for pseudo_gradient in pseudo_gradients
-            }
+            pseudo_gradients = [each for ledger in ledgers for each in ledger.outstanding]
+            assert kept == {(each.fragment, each.id.number) for each in pseudo_gradients}
         state = self.syncer.core.state
         wanted = []
         for fragment in state.fragments:
             wanted += [
-                pseudo_gradient
-                for name in state.roster.members
-                for pseudo_gradient in fragment.pseudo_gradients_of(name)
+                each for name in state.roster.members for each in fragment.pseudo_gradients_of(name)
             ]
             wanted += (
                 [part.pseudo_gradient for part in fragment.merge.terms] if fragment.merge else []

@@ -47,7 +47,7 @@ class Work(Payload):
         self.merges.append(order)
         weight = sum(part.weight for part in order.terms)
         for part in order.terms:
-            self.steps[part.pseudo_gradient.id.learner] += (
+            self.steps[part.learner] += (
                 part.pseudo_gradient.steps * part.scale * part.weight / weight
             )
         return super().merge(order, terms)

@@ -195,7 +195,7 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
     old = syncer.arrive("b")
     late = syncer.cut("b")
     syncer.join("b")
-    assert old.id in [discard.pseudo_gradient for discard in of(syncer.out, fx.Discard)]
+    assert old.id in [discard.id for discard in of(syncer.out, fx.Discard)]
     syncer(ev.Arrived(late))
     assert codes(syncer.out, fx.Discard) == ["life_over"]
     syncer.arrive("a")
@@ -237,7 +237,7 @@ def test_last_pseudo_gradient_is_merged_at_once_if_no_round_comes_in_time(
         syncer.hello("b", "its next process")
     else:
         syncer.leave("a")
-    assert [part.pseudo_gradient.id.learner for part in syncer.fragment().merge.terms] == ["b"]
+    assert [part.learner for part in syncer.fragment().merge.terms] == ["b"]
 
 
 def test_learners_with_new_names_leave_no_state_behind() -> None:

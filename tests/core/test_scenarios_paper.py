@@ -172,9 +172,7 @@ def test_keep_merges_nearly_everything_and_overwrite_loses_a_little() -> None:
         assert set(fates) <= {"merged", "in_flight", "open"}
         lost = over.fates(name)
         assert set(lost) - set(fates) <= {"overwritten"}
-        between = (
-            1.5 / 24
-        )  # from the pseudo-gradient to the install there is a step or two of every 24
+        between = 1.5 / 24  # from the cut to the install there is a step or two of every 24
         assert 0.5 * between < lost["overwritten"] < 2.2 * between
 
 

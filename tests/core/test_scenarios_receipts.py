@@ -196,7 +196,7 @@ def test_work_of_a_refused_pseudo_gradient_is_open_again_or_lost(unmerged: str, 
     learner.boundary()
     effects = learner.drop(pseudo_gradient, "late")
     assert "the syncer says late" in of(effects, fx.Note)[0].reason.sentence
-    assert [forget.pseudo_gradient for forget in of(effects, fx.Forget)] == [pseudo_gradient.id]
+    assert [forget.id for forget in of(effects, fx.Forget)] == [pseudo_gradient.id]
     expected = {"open": 800} if unmerged == "carry" else {"unmerged": 300, fate: 500}
     assert learner.fates() == expected
 
@@ -532,7 +532,7 @@ def test_new_life_drops_old_work_and_installs_everything_again() -> None:
     learner.hear(incarnation=5)
     assert learner.core.state.tokens == 0
     assert learner.core.state.holdings[0].base == -1
-    assert pseudo_gradient.id in [forget.pseudo_gradient for forget in of(learner.out, fx.Forget)]
+    assert pseudo_gradient.id in [forget.id for forget in of(learner.out, fx.Forget)]
     learner.publish(0, 3)
     assert install(learner).rule == "set"
     learner.steps(2)
@@ -541,7 +541,7 @@ def test_new_life_drops_old_work_and_installs_everything_again() -> None:
 
 def test_reconnected_learner_keeps_its_work() -> None:
     learner, _ = after_a_cut()
-    learner(ev.LinkDown("pseudo_gradient"))
+    learner(ev.LinkDown("cut"))
     learner(ev.LinkUp())
     (standing,) = standings_in(learner.out)
     assert standing.incarnation == 1
@@ -639,9 +639,7 @@ def test_last_steps_are_sent_again_if_a_late_pseudo_gradient_wins_the_race(how: 
     if how == "the upload is refused":
         learner(ev.UploadFailed(last.id, "version 2 has some of its work", True, "counted"))
         learner.boundary(0)  # it hasn't heard of version 2, so it tries once more
-        (last,) = [
-            pseudo_gradient for pseudo_gradient in learner.last.sending if pseudo_gradient != last
-        ]
+        (last,) = [each for each in learner.last.sending if each != last]
     else:
         learner(ev.Uploaded(last.id))
     assert learner.core.state.phase == "leaving"

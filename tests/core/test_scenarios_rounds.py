@@ -434,9 +434,7 @@ def test_late_pseudo_gradient_waits_for_the_next_round() -> None:
     syncer.beat("b", busy="compiling")
     syncer.arrive("a")
     order = syncer.merge_order()
-    assert [
-        part.pseudo_gradient.id for part in order.terms if part.pseudo_gradient.id.learner == "b"
-    ] == [late.id]
+    assert [part.pseudo_gradient.id for part in order.terms if part.learner == "b"] == [late.id]
 
 
 def test_late_pseudo_gradient_only_counts_for_the_quorum_at_the_deadline() -> None:
@@ -497,7 +495,7 @@ def test_older_pseudo_gradient_is_discarded_after_its_round_was_abandoned() -> N
     syncer(ev.Arrived(older))
     effects = syncer.close()
     assert syncer.fragment().fallback == {"a": newer}
-    assert [d.pseudo_gradient for d in of(effects, fx.Discard)] == [older.id]
+    assert [d.id for d in of(effects, fx.Discard)] == [older.id]
     assert fates_in(effects) == [(older.id.number, "replaced")]
 
 
@@ -523,7 +521,7 @@ def test_version_is_announced_with_the_pseudo_gradients_that_it_voids() -> None:
     syncer.steps(1)
     void = syncer.arrive("b", call=0)
     (news,) = [news for news in news_in(syncer.merge()) if news.fates]
-    assert [fate.pseudo_gradient for fate in news.fates] == [void.id.number]
+    assert [fate.number for fate in news.fates] == [void.id.number]
     assert [fragment.version for fragment in news.fragments] == [1]
 
 
@@ -699,7 +697,7 @@ def test_late_pseudo_gradient_is_not_scaled_down() -> None:
     syncer.steps(4)
     syncer.beat("b", busy="saving")
     syncer.arrive("a")
-    parts = {part.pseudo_gradient.id.learner: part for part in syncer.merge_order().terms}
+    parts = {part.learner: part for part in syncer.merge_order().terms}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, 1.0)
 
 
@@ -710,7 +708,7 @@ def test_work_of_more_than_h_steps_counts_as_h_steps(unmerged: str, scale: float
     syncer.steps(4)
     syncer.arrive("b", first_token=0, steps=8)
     syncer.arrive("a")
-    parts = {part.pseudo_gradient.id.learner: part for part in syncer.merge_order().terms}
+    parts = {part.learner: part for part in syncer.merge_order().terms}
     assert (parts["a"].scale, parts["b"].scale) == (1.0, scale)
     assert parts["a"].weight == parts["b"].weight == 400 * 100
 
@@ -728,7 +726,7 @@ def test_merge_without_a_live_learner_is_scaled_down(unmerged: str, scale: float
 def test_merge_lists_its_pseudo_gradients_by_learner_name() -> None:
     syncer = HandSyncer("c", "a", "b")
     order = syncer.round("b", "c", "a")
-    assert [part.pseudo_gradient.id.learner for part in order.terms] == ["a", "b", "c"]
+    assert [part.learner for part in order.terms] == ["a", "b", "c"]
     assert order.merged_tokens == 3 * 400 == sum(p.pseudo_gradient.tokens for p in order.terms)
     assert [part.pseudo_gradient.end_token for part in order.terms] == [400, 400, 400]
 
@@ -798,9 +796,7 @@ def test_merge_that_can_never_work_is_dropped_with_its_pseudo_gradients() -> Non
     pseudo_gradients = [syncer.arrive(name) for name in "ab"]
     syncer(ev.MergeFailed(0, 1, "not_finite", "inf in block 3", final=True))
     assert not of(syncer.out, fx.Merge)
-    assert fates_in(syncer.out) == [
-        (pseudo_gradient.id.number, "not_finite") for pseudo_gradient in pseudo_gradients
-    ]
+    assert fates_in(syncer.out) == [(each.id.number, "not_finite") for each in pseudo_gradients]
     assert syncer.core.state.tally.dropped == {"not_finite": 2}
     assert syncer.fragment().at_rest and not syncer.fragment().fallback
 

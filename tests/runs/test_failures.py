@@ -175,7 +175,7 @@ def test_frozen_learner_is_left_out_then_merged_again(story: Story) -> None:
 @pytest.mark.slow
 def test_learner_with_a_cut_link_keeps_training_and_catches_up(story: Story) -> None:
     life, before = story.life(B), story.steps(B)
-    story.order(up={"pseudo_gradient": True}, down={"pseudo_gradient": True})
+    story.order(up={"cut": True}, down={"cut": True})
     story.wait("its absence", lambda: story.state(B) == "away")
     story.wait("its steps all the same", lambda: story.steps(B) >= before + 20)
     story.merging(A)

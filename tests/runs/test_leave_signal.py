@@ -35,7 +35,7 @@ def merged_up_to(real_run: RealRun, learner: str) -> dict[int, int]:
         for entry in tape.entries():
             for effect in entry.effects:
                 for part in effect.terms if isinstance(effect, Merge) else ():
-                    if part.pseudo_gradient.id.learner == learner:
+                    if part.learner == learner:
                         end = max(found.get(effect.fragment, 0), part.pseudo_gradient.end_token)
                         found[effect.fragment] = end
     return found

@@ -305,7 +305,7 @@ class Client:
             return False
         self.news = decode(frame, News, 1 << 24)
         self.fragments |= {fragment.fragment: fragment for fragment in self.news.fragments}
-        self.fates |= {fate.pseudo_gradient: fate for fate in self.news.fates}
+        self.fates |= {fate.number: fate for fate in self.news.fates}
         return True
 
     def _await(self, find: Callable[[], T | None], what: str) -> T:

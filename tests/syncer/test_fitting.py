@@ -85,10 +85,7 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
         counter.finish(blobs)
         merges = [fact.merge for fact in read_run(blobs).facts if isinstance(fact, NewVersion)]
         steps = [blobs.get(name) for name in blobs.names("f") if name.endswith("step.0000")]
-    assert {part.pseudo_gradient.coding for m in merges for part in m.terms} == {
-        USUAL,
-        "int2",
-    }
+    assert {part.pseudo_gradient.coding for m in merges for part in m.terms} == {USUAL, "int2"}
     assert {bytes(step[4:8]) for step in steps} == {b"int4", b"int2"}
 
 

@@ -315,9 +315,8 @@ def _why_that_long(predicted: Prediction) -> str:
     if predicted.interval.steps < predicted.H and predicted.interval.coding == USUAL:
         first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
         return f"{took}, which is the usual{first}"
-    why = reason(
-        replace(predicted.interval, alike_mbit_s=())
-    )  # unlike a run, we know which link it is
+    # Unlike a run, we know which link it is.
+    why = reason(replace(predicted.interval, alike_mbit_s=()))
     if predicted.interval.link and predicted.is_syncers_link_full:
         why = "of the syncer's link"
     if predicted.interval.link is None and not predicted.interval.is_awaiting:

@@ -56,6 +56,11 @@ class MergeTerm:
     is_guest: bool = False
     counts: float = 1.0
 
+    @property
+    def learner(self) -> str:
+        """Who has sent it."""
+        return self.pseudo_gradient.id.learner
+
 
 @dataclass(frozen=True, slots=True)
 class Merge:
@@ -89,7 +94,7 @@ class Merge:
 class Discard:
     """Free the bytes of this pseudo-gradient."""
 
-    pseudo_gradient: PseudoGradientId
+    id: PseudoGradientId
     fragment: int
     reason: Reason
 
@@ -145,12 +150,11 @@ class InstallOrder:
     `rule` is "set" (theta <- published), or "keep" for a learner that keeps its own work:
     theta <- published + (theta - base) - scale * the pseudo-gradient `merged_number`.
 
-    `merged_number` is the learner's pseudo-gradient in this version (0 if none). Its work
-    is now in `published`, so it is subtracted from the learner's own work.
-    `scale` comes from `scale_of` (0 if there is nothing to subtract). It ignores any scaling by
-    `with_room_left`, which leaves room for late learners: their work fills that room when it
-    arrives, so under "carry" the whole pseudo-gradient is subtracted. Nor does it depend on shares
-    (`syncer/shares.py`).
+    `merged_number` is the learner's pseudo-gradient in this version (0 if none). Its work is now in
+    `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
+    if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
+    for late learners: their work fills that room when it arrives, so under "carry" the whole
+    pseudo-gradient is subtracted. Nor does it depend on shares (`syncer/shares.py`).
     """
 
     fragment: int
@@ -181,7 +185,7 @@ class Upload:
 class Forget:
     """Free the copies kept for this pseudo-gradient."""
 
-    pseudo_gradient: PseudoGradientId
+    id: PseudoGradientId
     fragment: int
     reason: Reason
 

@@ -66,7 +66,7 @@ class Mark:
     """A learner's last merged pseudo-gradient of a fragment, and the version that contains it."""
 
     incarnation: int
-    pseudo_gradient: int
+    number: int
     version: int
 
 

@@ -47,12 +47,12 @@ def _are_figures(value: dict[str, float]) -> bool:
 
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
-    "incarnation number first_token end_token steps call at_step pseudo_gradient version ahead "
-    "tokens lease step epoch first_row merged merged_number budget fragment tau base heard "
-    "versions up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead "
-    "origins done_step "
-    "batch_size num_batches num_rows replicas steps_done least_rows seat settled skipped "
-    "tokens_before rows first_rows sample stream_row added_at num_sites rounds"
+    "incarnation number first_token end_token steps call at_step version ahead tokens lease "
+    "step epoch first_row merged merged_number budget fragment tau base heard versions "
+    "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
+    "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
+    "settled skipped tokens_before rows first_rows sample stream_row added_at num_sites "
+    "rounds"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),

@@ -22,6 +22,7 @@ OLD_NAMES = {
     "interval": "pace",
     "needed_intervals": "paces",
     "non_iid_why": "unlike_why",
+    "number": "cut",
     "pseudo_gradient": "cut",
     "step_s": "pace_s",
     "sync_interval": "period",

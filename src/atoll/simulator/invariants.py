@@ -91,9 +91,7 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
         if twice:
             wrong.append(f"fragment {number} has two pseudo-gradients of {sorted(twice)}")
         tokens = 0
-        for (
-            name
-        ) in round.arrived:  # a round counts what it expected, not what the pseudo-gradient has
+        for name in round.arrived:  # a round counts what it expected, not what has arrived
             tokens += round.expected[name]
         if tokens != round.arrived_tokens or round.missing.keys() & round.arrived.keys():
             wrong.append(f"the round of fragment {number} miscounts what arrived")

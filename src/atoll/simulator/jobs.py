@@ -77,9 +77,7 @@ class Trainers(Payload):
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
         """See `Payload`."""
         for term in order.terms:
-            self.merged_steps[term.pseudo_gradient.id.learner, order.fragment] += (
-                term.pseudo_gradient.steps
-            )
+            self.merged_steps[term.learner, order.fragment] += term.pseudo_gradient.steps
         return super().merge(order, bodies)
 
 

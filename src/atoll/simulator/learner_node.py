@@ -180,7 +180,7 @@ class LearnerNode:
             case fx.Fetch():
                 self._fetch(effect)
             case fx.Forget():
-                self.world.payload.forget(self.name, effect.fragment, effect.pseudo_gradient.number)
+                self.world.payload.forget(self.name, effect.fragment, effect.id.number)
             case fx.Connect():
                 self._connect()
             case fx.UploadInitial():

@@ -59,7 +59,7 @@ class SyncerNode:
             case fx.Persist():
                 self._persist(effect)
             case fx.Discard():
-                self.bodies.pop(f"{effect.pseudo_gradient}/{effect.fragment}", None)
+                self.bodies.pop(f"{effect.id}/{effect.fragment}", None)
             case fx.Close():
                 node = self.world.learners[effect.learner]
                 if node.core.state.process == effect.process:

@@ -47,7 +47,7 @@ class Reserved:
     sealed: bool = False
 
     @property
-    def pseudo_gradient(self) -> PseudoGradientId:
+    def id(self) -> PseudoGradientId:
         return self.key[0]
 
     @property
@@ -77,25 +77,21 @@ class Uploads:
         pseudo-gradients of the same fragment. Raises Refusal if there is no room. `guest` is the
         name on the invite. For `into`, see `UploadId`.
         """
-        pseudo_gradient, fragment = key
+        id, fragment = key
         unfinished = [
-            other.pseudo_gradient
+            other.id
             for other in self._by_key.values()
             if not other.sealed
-            and (other.pseudo_gradient.learner, other.upload.fragment)
-            == (pseudo_gradient.learner, fragment)
+            and (other.id.learner, other.upload.fragment) == (id.learner, fragment)
         ]
         # Otherwise pseudo-gradients sent in descending order would pile up. Learners send two at
         # most.
-        if len([other for other in unfinished if _order(other) > _order(pseudo_gradient)]) >= 2:
+        if len([other for other in unfinished if _order(other) > _order(id)]) >= 2:
             raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
         for other in unfinished:
-            if _order(other) < _order(pseudo_gradient):
-                self.drop(
-                    (other, fragment),
-                    Reason("replaced", f"its site is now sending {pseudo_gradient}"),
-                )
-        owner, is_guest = guest or pseudo_gradient.learner, bool(guest)
+            if _order(other) < _order(id):
+                self.drop((other, fragment), Reason("replaced", f"its site is now sending {id}"))
+        owner, is_guest = guest or id.learner, bool(guest)
         self._check_share(owner, is_guest, num_bytes)
         if not is_guest:
             self._evict_guests(num_bytes)
@@ -154,7 +150,7 @@ class Uploads:
     def drop_unfinished(self, name: str) -> None:
         """Drop the unfinished uploads of a revoked learner or invite."""
         for key, reserved in list(self._by_key.items()):
-            if not reserved.sealed and name in (reserved.owner, reserved.pseudo_gradient.learner):
+            if not reserved.sealed and name in (reserved.owner, reserved.id.learner):
                 self.drop(key)
 
     def drop_initial(self, fragment: int) -> None:

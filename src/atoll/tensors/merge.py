@@ -130,9 +130,7 @@ class MergedTiles:
         map_strips: Map = map,
     ):
         self._kernels, self._tiles = kernels, tiles
-        self._pseudo_gradients = [
-            pseudo_gradient for pseudo_gradient in pseudo_gradients if pseudo_gradient.coefficient
-        ]
+        self._pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._whole: list[TileFile] = []
@@ -168,15 +166,9 @@ class MergedTiles:
         return found
 
     def _terms(self, index: int, factors: Sequence[float] | None = None) -> list[Term]:
-        factors = factors or [
-            pseudo_gradient.coefficient for pseudo_gradient in self._pseudo_gradients
-        ]
+        factors = factors or [each.coefficient for each in self._pseudo_gradients]
         pairs = zip(self._pseudo_gradients, factors, strict=True)
-        return [
-            (pseudo_gradient.tiles[index].file, factor)
-            for pseudo_gradient, factor in pairs
-            if factor
-        ]
+        return [(each.tiles[index].file, factor) for each, factor in pairs if factor]
 
     def _length(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
         return sqrt(
@@ -186,8 +178,7 @@ class MergedTiles:
     def _shorten_(self, values: Tensor, piece: Piece) -> None:
         """The limit has the same coefficients as the mean, so late work counts as much as any."""
         limit = fsum(
-            pseudo_gradient.coefficient * self._length(pseudo_gradient, piece)
-            for pseudo_gradient in self._pseudo_gradients
+            each.coefficient * self._length(each, piece) for each in self._pseudo_gradients
         )
         parts = torch.split(values, STRIP_NUMEL)
         length = sqrt(fsum(float(part.double().square_().sum()) for part in parts))
@@ -218,10 +209,7 @@ class MergedTiles:
         # Opposite changes have no direction, only rounding errors. They give no change.
         stretch = length / squares**0.5 if squares > 1e-10 else 0.0
         pairs = zip(self._pseudo_gradients, factors, strict=True)
-        return [
-            pseudo_gradient.coefficient if pseudo_gradient.is_guest else factor * stretch
-            for pseudo_gradient, factor in pairs
-        ]
+        return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
 
     def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_strips: Map) -> list[TileFile]:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]

@@ -69,7 +69,7 @@ def test_older_pseudo_gradient_within_a_merged_one_is_counted_once() -> None:
     take(ledger, 1, 4)
     take(ledger, 2, 7)
     settled = ledger.merge(2)
-    assert [pseudo_gradient.id.number for pseudo_gradient in settled] == [1, 2]
+    assert [each.id.number for each in settled] == [1, 2]
     assert (ledger.merged, ledger.dropped, ledger.balance(80)) == (70, {}, 0)
 
 
@@ -78,7 +78,7 @@ def test_newer_pseudo_gradient_is_void_if_the_older_one_was_merged() -> None:
     take(ledger, 1, 4)
     take(ledger, 2, 7)
     settled = ledger.merge(1)
-    assert [pseudo_gradient.id.number for pseudo_gradient in settled] == [1, 2]
+    assert [each.id.number for each in settled] == [1, 2]
     assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
 
 
@@ -134,9 +134,7 @@ class Tokens:
 
 ACTIONS = st.lists(
     st.tuples(
-        st.sampled_from(
-            ["step", "step", "pseudo_gradient", "pseudo_gradient", "merge", "drop", "give_up"]
-        ),
+        st.sampled_from(["step", "step", "cut", "cut", "merge", "drop", "give_up"]),
         st.integers(0, 3),
     ),
     max_size=40,
@@ -150,9 +148,7 @@ def test_ledger_agrees_with_a_list_of_all_tokens(
 ) -> None:
     ledger, tokens, number = FragmentLedger(), Tokens(), 0
     for action, choice in actions:
-        open_pseudo_gradients = [
-            pseudo_gradient.id.number for pseudo_gradient in ledger.outstanding
-        ]
+        open_pseudo_gradients = [each.id.number for each in ledger.outstanding]
         chosen = (
             open_pseudo_gradients[choice % len(open_pseudo_gradients)]
             if open_pseudo_gradients
@@ -161,7 +157,7 @@ def test_ledger_agrees_with_a_list_of_all_tokens(
         step = len(tokens.fate)
         if action == "step":
             tokens.fate.append("")
-        elif action == "pseudo_gradient" and step > ledger.origin:
+        elif action == "cut" and step > ledger.origin:
             number += 1
             ledger.cut(PseudoGradientId("a", 1, number), 0, 0, 1, step, step)
             tokens.pseudo_gradients[number] = (tokens.origin, step)

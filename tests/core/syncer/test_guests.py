@@ -44,8 +44,8 @@ class Run:
         for merge in (each for each in effects if isinstance(each, fx.Merge)):
             whole = sum(part.weight for part in merge.terms)
             for part in merge.terms:
-                self.influence[part.pseudo_gradient.id.learner] += part.weight / whole * part.scale
-                self.weights[part.pseudo_gradient.id.learner] = part.weight
+                self.influence[part.learner] += part.weight / whole * part.scale
+                self.weights[part.learner] = part.weight
 
     def merged_of(self, name: str) -> float:
         """The share of its settled work that was merged."""

@@ -475,7 +475,7 @@ def test_pseudo_gradient_with_far_too_many_tokens_is_dropped_with_the_reason() -
     assert "not a running total" in dropped.sentence
     syncer.arrive("a")
     syncer.close()
-    assert [part.pseudo_gradient.id.learner for part in syncer.fragment().merge.terms] == ["a"]
+    assert [part.learner for part in syncer.fragment().merge.terms] == ["a"]
 
 
 def test_learner_with_eight_times_as_many_tokens_per_step_is_merged() -> None:
@@ -512,7 +512,7 @@ def test_others_are_merged_after_the_learner_that_miscounted_left() -> None:
     assert [code for _, code in fates_in(syncer.out)] == ["miscounted"]
     syncer.leave("b")
     syncer.close()
-    assert [part.pseudo_gradient.id.learner for part in syncer.round("a").terms] == ["a"]
+    assert [part.learner for part in syncer.round("a").terms] == ["a"]
 
 
 # ---------------------------------------------------------------- after the end
@@ -863,7 +863,7 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
         (6, ev.Tick()),
         (6, ev.Persisted(record)),
         (4, stands if dice.random() < 0.5 else Standing(name, process, LAYOUT, number)),
-        (1, ev.Disconnected(name, process, "pseudo_gradient")),
+        (1, ev.Disconnected(name, process, "cut")),
         (1, replace(stands, leaving="done")),
         (8, steps),
         (4, replace(stands, step_age_s=dice.random() * 9)),

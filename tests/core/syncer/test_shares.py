@@ -49,7 +49,7 @@ class Loops(Payload):
     def merge(self, order: fx.Merge, terms: dict[str, bytes]) -> str:
         whole, names = sum(part.weight for part in order.terms), []
         for part in order.terms:
-            names.append(name := part.pseudo_gradient.id.learner)
+            names.append(name := part.learner)
             moved = part.weight / whole * part.scale * part.pseudo_gradient.steps / 3  # P is 3
             self.moved[name] = self.moved.get(name, 0.0) + moved
         if self.cosine is not None and len(names) > 1:

@@ -99,9 +99,7 @@ def merged_again() -> Change:
         if (order.fragment, order.version) != (2, 4):
             return order
         others = [
-            part
-            for part in order.terms
-            if part.pseudo_gradient.id.learner != seen[0].pseudo_gradient.id.learner
+            part for part in order.terms if part.learner != seen[0].pseudo_gradient.id.learner
         ]
         return replace(order, terms=(seen[0], *others))
 

@@ -130,15 +130,15 @@ class LearnerFragments:
 
     def _fate(self, fate: msg.Fate) -> None:
         holding = self.state.holding(fate.fragment)
-        if holding is None or holding.ledger.find(fate.pseudo_gradient) is None:
+        if holding is None or holding.ledger.find(fate.number) is None:
             return
         if fate.code == msg.WANTED:  # the syncer was restarted and has lost the bytes
-            if self.state.transfer(fate.pseudo_gradient) is None:
-                self.state.transfers.append(Transfer(fate.fragment, fate.pseudo_gradient))
+            if self.state.transfer(fate.number) is None:
+                self.state.transfers.append(Transfer(fate.fragment, fate.number))
             return
-        if holding.base < holding.merged_in and fate.pseudo_gradient <= holding.merged_number:
+        if holding.base < holding.merged_in and fate.number <= holding.merged_number:
             return  # the pseudo-gradient was merged, and installing that version will settle it
-        self._drop(fate.fragment, fate.pseudo_gradient, Reason(fate.code, fate.sentence))
+        self._drop(fate.fragment, fate.number, Reason(fate.code, fate.sentence))
 
     def _called(self, news: msg.FragmentNews) -> None:
         holding = self.state.holdings[news.fragment]
@@ -153,9 +153,7 @@ class LearnerFragments:
         # The same call may come several times. It is answered once, or again if that
         # pseudo-gradient was refused. A cut that is ordered but not taken yet answers the newest
         # call.
-        is_answered = any(
-            pseudo_gradient.call == news.call for pseudo_gradient in holding.ledger.outstanding
-        )
+        is_answered = any(each.call == news.call for each in holding.ledger.outstanding)
         if holding.cut is not None or not is_answered:
             if not holding.call:
                 holding.called_s = self._now
@@ -267,26 +265,24 @@ class LearnerFragments:
     def _receipt(self, holding: Holding) -> fx.InstallOrder:
         """How to install the new version: see the table at the top."""
         settings, ledger, scale = self.settings, holding.ledger, 0.0
-        own_number = None
+        own = None
         if holding.base < holding.merged_in <= holding.fetched:
-            own_number = ledger.find(holding.merged_number)
+            own = ledger.find(holding.merged_number)
         if holding.base < 0 or self.state.phase == JOINING:
             rule, code = "set", "joined"
-        elif own_number is not None and settings.receipt == "overwrite":
+        elif own is not None and settings.receipt == "overwrite":
             rule, code = "set", "overwritten"
-        elif own_number is not None:
+        elif own is not None:
             rule, code = "keep", "merged"
-            if ledger.holds(
-                own_number
-            ):  # under "drop" its work may have already left the parameters
-                scale = scale_of(own_number, holding.merged_in - 1, settings)
+            if ledger.holds(own):  # under "drop" its work may have already left the parameters
+                scale = scale_of(own, holding.merged_in - 1, settings)
         elif settings.unmerged == "drop":
             rule, code = "set", "unmerged"
         elif self._is_too_old(holding):
             rule, code = "set", "too_old"
         else:
             rule, code = "keep", "carried"
-        merged = own_number.id.number if own_number is not None else 0
+        merged = own.id.number if own is not None else 0
         reason = Reason(code, f"version {holding.fetched} of fragment {holding.number}")
         return fx.InstallOrder(holding.number, holding.fetched, rule, merged, scale, reason)
 
@@ -317,14 +313,11 @@ class LearnerFragments:
             for pseudo_gradient in holding.ledger.merge(order.merged_number):
                 code = "merged" if pseudo_gradient.id.number == order.merged_number else "replaced"
                 self._forget(pseudo_gradient, Reason(code))
-            self._call_last(
-                holding
-            )  # a later pseudo-gradient may just have been settled without being merged
+            self._call_last(holding)  # a later one may just have been settled without being merged
         if order.rule == "set":
             holding.ledger.give_up(self.state.steps, self.state.tokens, order.reason.code)
 
-    # ------------------------------------------------------------ calls are answered by
-    # pseudo-gradients
+    # ------------------------------------------------------------ calls are answered
 
     def _order_cuts(self) -> None:
         """Answer calls as fast as uploads allow, the fragment with the most unsent work first.
@@ -440,29 +433,25 @@ class LearnerFragments:
             pseudo_gradient = self.state.holdings[transfer.fragment].ledger.find(transfer.number)
             assert pseudo_gradient is not None, "a transfer ends with its pseudo-gradient"
             transfer.under_way = True
-            self._out.add(
-                fx.Upload(pseudo_gradient, Reason("pseudo_gradient", f"{pseudo_gradient.id}"))
-            )
+            self._out.add(fx.Upload(pseudo_gradient, Reason("upload", f"{pseudo_gradient.id}")))
 
     def uploaded(self, event: ev.Uploaded) -> None:
         """The syncer has the bytes of a pseudo-gradient."""
-        if self.state.is_mine(event.pseudo_gradient.learner, event.pseudo_gradient.incarnation):
-            self._end_transfer(event.pseudo_gradient.number)
+        if self.state.is_mine(event.id.learner, event.id.incarnation):
+            self._end_transfer(event.id.number)
             self.state.num_not_finite = self.state.non_finite_step = 0
 
     def upload_failed(self, event: ev.UploadFailed) -> None:
         """An upload failed. Retry later, unless the failure is final or the pseudo-gradient is
         obsolete.
         """
-        if not self.state.is_mine(event.pseudo_gradient.learner, event.pseudo_gradient.incarnation):
+        if not self.state.is_mine(event.id.learner, event.id.incarnation):
             return
-        transfer = self.state.transfer(event.pseudo_gradient.number)
+        transfer = self.state.transfer(event.id.number)
         if transfer is None:
             return
         if event.final:
-            self._drop(
-                transfer.fragment, event.pseudo_gradient.number, Reason(event.code, event.why)
-            )
+            self._drop(transfer.fragment, event.id.number, Reason(event.code, event.why))
             return
         transfer.under_way = False
         transfer.pause_s = next_pause_s(transfer.pause_s, self.settings.retry_s)
@@ -521,17 +510,12 @@ class LearnerFragments:
             return False
         if holding.ledger.open(self.state.tokens) == 0:
             return False
-        held = [
-            pseudo_gradient
-            for pseudo_gradient in holding.ledger.outstanding
-            if holding.ledger.holds(pseudo_gradient)
-        ]
+        held = [each for each in holding.ledger.outstanding if holding.ledger.holds(each)]
         # If no version has come out since a pseudo-gradient's call and its base, the next version
         # may contain that pseudo-gradient. A fragment isn't called while it is being merged,
         # though.
         may_be_merging = holding.call == LAST_CUT and any(
-            min(pseudo_gradient.base, holding.called_on) >= holding.latest
-            for pseudo_gradient in held
+            min(each.base, holding.called_on) >= holding.latest for each in held
         )
         return may_be_merging or holding.base < holding.merged_in
 
@@ -539,11 +523,7 @@ class LearnerFragments:
         """Whether an earlier pseudo-gradient may still be merged instead of the last: case 3 at the
         top.
         """
-        held = [
-            pseudo_gradient
-            for pseudo_gradient in holding.ledger.outstanding
-            if holding.ledger.holds(pseudo_gradient)
-        ]
+        held = [each for each in holding.ledger.outstanding if holding.ledger.holds(each)]
         if len(held) < 2 or self._now >= self.state.settle_at_s:
             return False
         return held[-1].id.number > holding.merged_number

@@ -65,14 +65,7 @@ class FragmentLedger:
 
     def find(self, number: int) -> PseudoGradient | None:
         """The pseudo-gradient with this number, if its fate isn't known yet."""
-        return next(
-            (
-                pseudo_gradient
-                for pseudo_gradient in self.outstanding
-                if pseudo_gradient.id.number == number
-            ),
-            None,
-        )
+        return next((each for each in self.outstanding if each.id.number == number), None)
 
     def holds(self, pseudo_gradient: PseudoGradient) -> bool:
         """Whether the work of this pseudo-gradient is still in the parameters."""
@@ -92,9 +85,7 @@ class FragmentLedger:
             self.origin = merged.end_token
             self.origin_step = merged.at_step
         else:
-            self._drop(
-                "replaced", lone_tokens - merged.tokens
-            )  # it was one of the lone pseudo-gradients
+            self._drop("replaced", lone_tokens - merged.tokens)  # it was a lone one itself
         return settled
 
     def drop(self, number: int, code: str) -> PseudoGradient | None:
@@ -134,9 +125,7 @@ class FragmentLedger:
     @property
     def sent_step(self) -> int:
         """The step up to which all work is settled or in flight."""
-        return max(
-            [self.origin_step, *(pseudo_gradient.at_step for pseudo_gradient in self.outstanding)]
-        )
+        return max([self.origin_step, *(each.at_step for each in self.outstanding)])
 
     def open(self, trained: int) -> int:
         """Tokens that aren't in any pseudo-gradient yet."""
@@ -149,14 +138,7 @@ class FragmentLedger:
     def _covered_end(self) -> int:
         """The token count up to which the work in the parameters is in some pseudo-gradient."""
         return max(
-            [
-                self.origin,
-                *(
-                    pseudo_gradient.end_token
-                    for pseudo_gradient in self.outstanding
-                    if self.holds(pseudo_gradient)
-                ),
-            ]
+            [self.origin, *(each.end_token for each in self.outstanding if self.holds(each))]
         )
 
     def _lone_tokens(self) -> int:

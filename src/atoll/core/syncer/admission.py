@@ -39,7 +39,7 @@ def refusal(
         return Reason("unknown_round", f"round {pseudo_gradient.call} was never called")
     mark, through = fragment.marks.get(pseudo_gradient.id.learner), member.through[fragment.number]
     if mark is not None and mark.incarnation == pseudo_gradient.id.incarnation:
-        if pseudo_gradient.id.number <= mark.pseudo_gradient:
+        if pseudo_gradient.id.number <= mark.number:
             return Reason(
                 "counted",
                 f"version {mark.version} has {pseudo_gradient.id} or a newer pseudo-gradient",

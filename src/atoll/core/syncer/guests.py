@@ -96,8 +96,7 @@ def counted(
     """
     capped = dict(pseudo_gradients)
     most_steps = _highest_trusted(
-        {name: pseudo_gradient.steps for name, pseudo_gradient in pseudo_gradients.items()},
-        state.guests,
+        {name: each.steps for name, each in pseudo_gradients.items()}, state.guests
     )
     for name, limit in _token_limits(state).items():
         if name not in pseudo_gradients:
@@ -134,9 +133,7 @@ def terms(
         is_out = name in state.guests and state.roster.members[name].outliers >= OUTLIERS_IN_A_ROW
         weights[name] = 0.0 if is_out else made_of(pseudo_gradient).weight
     weights = within_share(weights, state.guests, settings.guest_share)
-    made = {
-        name: made_of(pseudo_gradient) for name, pseudo_gradient in sorted(pseudo_gradients.items())
-    }
+    made = {name: made_of(each) for name, each in sorted(pseudo_gradients.items())}
     return [
         replace(term, weight=weights[name], is_guest=name in state.guests)
         for name, term in made.items()

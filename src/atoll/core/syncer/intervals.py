@@ -190,10 +190,7 @@ def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
 
     Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
     """
-    calls_s = [
-        state.fragments[pseudo_gradient.fragment].called_s(pseudo_gradient.call)
-        for pseudo_gradient in member.said.sending
-    ]
+    calls_s = [state.fragments[each.fragment].called_s(each.call) for each in member.said.sending]
     steps_s = (2 * member.said.steps_ahead - 1) * member.step_s  # until it has cut
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
 

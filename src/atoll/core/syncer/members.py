@@ -396,12 +396,12 @@ class Members:
             return
         for fragment in self.state.fragments:
             merging = fragment.merge.terms if fragment.merge and with_ordered else ()
-            pseudo_gradients = [
+            at_steps = [
                 term.pseudo_gradient.at_step
                 for term in merging
                 if term.pseudo_gradient.id.incarnation == life
             ]
-            steps.append(max([member.through_steps.get(fragment.number, 0), *pseudo_gradients]))
+            steps.append(max([member.through_steps.get(fragment.number, 0), *at_steps]))
         for lease in book.merged_by(life, min(steps)):
             reason = Reason("read", f"lease {lease.number} is merged into every fragment")
             self.out.record("read", fields_of(lease), reason, wait=False)

@@ -133,7 +133,7 @@ def _fragment_news(
     call, tau = 0, 1
     mark, round = fragment.marks.get(member.name), fragment.round
     if mark is not None and mark.incarnation == member.incarnation:
-        merged_number, merged_in = mark.pseudo_gradient, mark.version
+        merged_number, merged_in = mark.number, mark.version
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
     elif ending.is_called(fragment, member):

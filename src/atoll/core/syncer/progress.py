@@ -110,11 +110,7 @@ def settled_step(member: Member, fragment: Fragment) -> int:
 def sent_step(member: Member, fragment: Fragment) -> int:
     """The same with the work that has arrived, and waits to be merged."""
     pseudo_gradients = fragment.pseudo_gradients_of(member.name)
-    steps = [
-        pseudo_gradient.at_step
-        for pseudo_gradient in pseudo_gradients
-        if pseudo_gradient.id.incarnation == member.incarnation
-    ]
+    steps = [each.at_step for each in pseudo_gradients if each.id.incarnation == member.incarnation]
     return max([settled_step(member, fragment), *steps])
 
 

@@ -132,9 +132,8 @@ class Rounds:
         state = self.state
         state.usual_step = usual_step(state.trusted_live())
         self._note_call(fragment)
-        fragment.needed_intervals = [*fragment.needed_intervals, state.interval.steps][
-            -INTERVALS_REMEMBERED:
-        ]
+        intervals = [*fragment.needed_intervals, state.interval.steps]
+        fragment.needed_intervals = intervals[-INTERVALS_REMEMBERED:]
         fragment.round = round = timing.new_round(state, self.settings, fragment.round_number)
         for member in state.trusted_live():
             self._expect(round, fragment.number, member)
@@ -379,7 +378,7 @@ class Rounds:
         tokens, spent = fragment.merged_tokens, fragment.spent
         usual, length = self.state.usual_step.tokens, self.state.length.total(self.run)
         for term in terms:
-            name = term.pseudo_gradient.id.learner
+            name = term.learner
             member, pseudo_gradient = self.state.roster.members[name], pseudo_gradients[name]
             # Bad work is only detected during the merge, after its tokens have been counted. To
             # make up for that, the learner's next pseudo-gradient isn't counted. Otherwise one
@@ -420,13 +419,9 @@ class Rounds:
         if self.settings.unmerged == "drop":
             return 0.0
         quorum_s, weight = timing.quorum_step_s(self.state, self.settings), 0.0
-        trusted = [
-            pseudo_gradient
-            for name, pseudo_gradient in pseudo_gradients.items()
-            if name not in self.state.guests
-        ]
+        trusted = [each for name, each in pseudo_gradients.items() if name not in self.state.guests]
         usual = self.state.usual_step.tokens or median(
-            [pseudo_gradient.tokens / pseudo_gradient.steps for pseudo_gradient in trusted]
+            [each.tokens / each.steps for each in trusted]
         )
         for member in self.state.trusted_live():
             if (
@@ -480,7 +475,7 @@ class Rounds:
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest)
         for term in merge.terms:
-            member = self.state.roster.present(term.pseudo_gradient.id.learner)
+            member = self.state.roster.present(term.learner)
             if member is None:
                 continue
             member.outliers = member.outliers + 1 if member.name in event.outliers else 0
@@ -492,7 +487,7 @@ class Rounds:
         self._publish(fragment)
         self._drop_outdated(fragment)
         for term in merge.terms:
-            member = self.state.roster.members.get(term.pseudo_gradient.id.learner)
+            member = self.state.roster.members.get(term.learner)
             if member is not None:
                 progress.recount(self.state, self.settings, self.run, member)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
@@ -615,10 +610,8 @@ class Rounds:
             # Remember the drop, so that the same pseudo-gradient is refused if it is uploaded
             # again.
             member = self.state.roster.members[pseudo_gradient.id.learner]
-            (
-                member.dropped[pseudo_gradient.fragment],
-                member.dropped_why[pseudo_gradient.fragment],
-            ) = pseudo_gradient.id.number, reason
+            member.dropped[fragment.number] = pseudo_gradient.id.number
+            member.dropped_why[fragment.number] = reason
         if not fragment.has_merged(pseudo_gradient.id):
             fragment.refused = reason.sentence
         self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
@@ -636,20 +629,11 @@ class Rounds:
             is_merging = any(fragment.merge for fragment in self.state.fragments)
             if is_merging or self._merge_what_is_here(fullest, ending.LAST_WORK):
                 return
-        waiting = [
-            pseudo_gradient
-            for fragment in self.state.fragments
-            for pseudo_gradient in fragment.fallback.values()
-        ]
-        of_guests = [
-            pseudo_gradient
-            for pseudo_gradient in waiting
-            if pseudo_gradient.id.learner in self.state.guests
-        ]
+        waiting = [each for fragment in self.state.fragments for each in fragment.fallback.values()]
+        of_guests = [each for each in waiting if each.id.learner in self.state.guests]
         if waiting:
             pseudo_gradient = min(
-                of_guests or waiting,
-                key=lambda pseudo_gradient: (pseudo_gradient.tokens, pseudo_gradient.id.learner),
+                of_guests or waiting, key=lambda each: (each.tokens, each.id.learner)
             )
             del self.state.fragments[pseudo_gradient.fragment].fallback[pseudo_gradient.id.learner]
             self._drop(

@@ -164,15 +164,13 @@ class Schedule:
             track.missed[index] = 0 if track.counts and not track.returning else sync_interval
             track.apart_at = track.step + distance
 
-    def _distance(self, sync_interval: int) -> int:
+    def _distance(self, interval: int) -> int:
         """Steps until the next call. Sometimes 0 if the interval has fewer steps than fragments."""
         count = len(self.sync_intervals)
-        if sync_interval >= count:
-            return sync_interval // count
-        # Call number n belongs at step n * sync interval / count, rounded down.
-        return (
-            self.num_calls + 1
-        ) * sync_interval // count - self.num_calls * sync_interval // count
+        if interval >= count:
+            return interval // count
+        # Call number n belongs at step n * interval / count, rounded down.
+        return (self.num_calls + 1) * interval // count - self.num_calls * interval // count
 
     def recovered(self, index: int, sync_interval: int) -> None:
         """A merge was read from the log, so the fragment was called after the snapshot."""

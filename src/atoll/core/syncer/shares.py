@@ -168,14 +168,14 @@ def counted(
     """
     shares = shares_of(state, settings, run)
     data = _sharing_data(state, run)
-    ours = [term for term in terms if term.pseudo_gradient.id.learner in data]
+    ours = [term for term in terms if term.learner in data]
     if not ours:
         return tuple(terms), tuple(fragment.leads.items())
     before = {source: fragment.leads.get(source, 0.0) for source in shares}
     offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
     for term in ours:
-        source = data[term.pseudo_gradient.id.learner]
-        steps = term.pseudo_gradient.steps * _relative_size(state, term.pseudo_gradient.id.learner)
+        source = data[term.learner]
+        steps = term.pseudo_gradient.steps * _relative_size(state, term.learner)
         offered[source] += steps * term.scale * largest / shares[source]
     last = min(before[source] + offered[source] for source in shares)
     longest_lead = settings.interval_steps(fragment.version, fragment.needed_steps)
@@ -187,16 +187,11 @@ def counted(
     weight = math.fsum(term.weight for term in ours) / len(ours)
 
     def scaled(term: MergeTerm) -> MergeTerm:
-        source = data.get(term.pseudo_gradient.id.learner)
+        source = data.get(term.learner)
         if source is None:  # a guest, or a site without a share for now
             return term
         counts = gained[source] / offered[source]
-        wanted = (
-            counts
-            * per_step
-            * boosts[source]
-            * _relative_size(state, term.pseudo_gradient.id.learner)
-        )
+        wanted = counts * per_step * boosts[source] * _relative_size(state, term.learner)
         scale = term.scale * min(1.0, wanted) * len(ours)
         return replace(term, weight=weight, scale=scale, counts=counts)
 
@@ -345,9 +340,9 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
             site.work *= state.spent / spent_before
     sizes = run.fragment_sizes or (1,) * len(state.fragments)
     for term in merge.terms:
-        if term.pseudo_gradient.id.learner not in state.sites:
+        if term.learner not in state.sites:
             continue
-        pseudo_gradient, site = term.pseudo_gradient, state.sites[term.pseudo_gradient.id.learner]
+        pseudo_gradient, site = term.pseudo_gradient, state.sites[term.learner]
         site.clocks.unmerged_s = 0.0  # also if the model is held, which has its own limit
         if term.counts:
             steps = pseudo_gradient.steps * sizes[merge.fragment] / total(sizes)

@@ -48,12 +48,7 @@ from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
 from atoll.core.syncer.seats import Seats
-from atoll.core.syncer.weights import (
-    UsualStep,
-    are_steps_credible,
-    capped_sum,
-    credible_tokens,
-)
+from atoll.core.syncer.weights import UsualStep, are_steps_credible, capped_sum, credible_tokens
 
 _V = TypeVar("_V")
 
@@ -154,24 +149,18 @@ class Fragment:
     def has_merged(self, id: PseudoGradientId) -> bool:
         """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
         mark = self.marks.get(id.learner)
-        return bool(
-            mark and mark.incarnation == id.incarnation and mark.pseudo_gradient >= id.number
-        )
+        return bool(mark and mark.incarnation == id.incarnation and mark.number >= id.number)
 
     def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:
         """The pseudo-gradients of this learner that may still be merged."""
-        pseudo_gradients = []
+        waiting = []
         if name in self.fallback:
-            pseudo_gradients.append(self.fallback[name])
+            waiting.append(self.fallback[name])
         if self.round is not None and name in self.round.arrived:
-            pseudo_gradients.append(self.round.arrived[name])
+            waiting.append(self.round.arrived[name])
         if self.merge is not None:
-            pseudo_gradients += [
-                term.pseudo_gradient
-                for term in self.merge.terms
-                if term.pseudo_gradient.id.learner == name
-            ]
-        return pseudo_gradients
+            waiting += [term.pseudo_gradient for term in self.merge.terms if term.learner == name]
+        return waiting
 
 
 @dataclass(slots=True)

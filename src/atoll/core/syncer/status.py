@@ -304,7 +304,7 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
         late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
-        who = enumerated([term.pseudo_gradient.id.learner for term in merge.terms])
+        who = enumerated([term.learner for term in merge.terms])
         return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
 

@@ -180,11 +180,8 @@ class Checks:
             self._described(term.pseudo_gradient)
 
     def _merged(self, pseudo_gradient: PseudoGradient, version: int) -> None:
-        id, fragment, first = (
-            pseudo_gradient.id,
-            pseudo_gradient.fragment,
-            pseudo_gradient.first_token,
-        )
+        id, fragment = pseudo_gradient.id, pseudo_gradient.fragment
+        first = pseudo_gradient.first_token
         place, life = (id, fragment), (id.learner, id.incarnation, fragment)
         known, end = self.merged_in.setdefault(place, version), self.merged_up_to.get(life, 0)
         text = f"{id} is in versions {known} and {version} of fragment {fragment}"
@@ -206,14 +203,14 @@ class Checks:
 
     def _forgotten(self, forget: fx.Forget) -> None:
         """A learner has heard the fate of a pseudo-gradient, and forgets it."""
-        place, code = (forget.pseudo_gradient, forget.fragment), forget.reason.code
+        place, code = (forget.id, forget.fragment), forget.reason.code
         version = self.merged_in.get(place)
         if code == "merged":
-            text = f"a learner was told that {place[0]} was merged, but no version has it"
+            text = f"a learner was told that {forget.id} was merged, but no version has it"
             self._check("both_sides_agree", version is not None or self.has_gaps, text)
         elif code not in MAY_BE_MERGED:
             self._dropped[place] = code
-            text = f"{forget.pseudo_gradient} is in version {version}, but was dropped as {code}"
+            text = f"{forget.id} is in version {version}, but was dropped as {code}"
             self._check("both_sides_agree", version is None, text)
 
 

@@ -76,7 +76,7 @@ def verify(root: Path) -> VerifyReport:
     checks.has_gaps |= bool(unknown or found.damage) or not all(last.values())
     for tape in found.tapes[len(syncer) :]:
         _play(tape, checks, report)
-    merged = {pseudo_gradient.learner for pseudo_gradient, _ in checks.merged_in}
+    merged = {each.learner for each, _ in checks.merged_in}
     if unknown:
         report.missing.append(f"the syncer's tapes don't have fragments {unknown}")
     report.missing += [

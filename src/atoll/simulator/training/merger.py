@@ -99,8 +99,8 @@ class Step:
 
     def merged_tiles(self, group: Sequence[Tile]) -> MergedTiles:
         pseudo_gradients = [
-            replace(pseudo_gradient, tiles=[pseudo_gradient.tiles[tile.number] for tile in group])
-            for pseudo_gradient in self.pseudo_gradients
+            replace(each, tiles=[each.tiles[tile.number] for tile in group])
+            for each in self.pseudo_gradients
         ]
         return MergedTiles(kernels, self.rule, group, pseudo_gradients)
 
@@ -133,7 +133,7 @@ class FragmentMerger:
         self, state: FragmentState, pseudo_gradients: Sequence[EncodedPseudoGradient]
     ) -> MergeResult:
         """The next version. Raises MergeError if it isn't finite."""
-        ordered = sorted(pseudo_gradients, key=lambda pseudo_gradient: pseudo_gradient.name)
+        ordered = sorted(pseudo_gradients, key=lambda each: each.name)
         numel, outer = self.fragment.numel, self.settings.outer.at(state.version + 1)
         sent = [self._tiled(decode(part.codec, part.payload, numel)) for part in ordered]
         claims, sums = [part.claim for part in ordered], self._sums(state, sent, outer)
@@ -148,19 +148,11 @@ class FragmentMerger:
         judged = [tile.number for tile in self.tiles if not tile.is_buffer]
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
-            agreement += products(
-                kernels, [pseudo_gradient[tile].file for pseudo_gradient in sent], None
-            )
+            agreement += products(kernels, [each[tile].file for each in sent], None)
         return Sums(
-            tuple(
-                fsum(fsum(pseudo_gradient[tile].squares) for tile in judged)
-                for pseudo_gradient in sent
-            ),
+            tuple(fsum(fsum(each[tile].squares) for tile in judged) for each in sent),
             tuple(map(tuple, agreement.tolist())),
-            tuple(
-                max((peak(pseudo_gradient[tile].file) for tile in judged), default=0.0)
-                for pseudo_gradient in sent
-            ),
+            tuple(max((peak(each[tile].file) for tile in judged), default=0.0) for each in sent),
             float(state.published.values[: self.fragment.first_buffer].double().square().sum()),
             fsum(fsum(increment.squares) for increment in state.last_step) / outer.lr**2,
         )
@@ -187,7 +179,7 @@ class FragmentMerger:
         step: list[Measured] = []
         for tiles in self._groups():
             if tiles[0].is_buffer:
-                files = [pseudo_gradient[tiles[0].number].file for pseudo_gradient in sent]
+                files = [each[tiles[0].number].file for each in sent]
                 terms = list(zip(files, verdict.buffers, strict=True))
                 step.append(Measured(merged_buffers(packed(tiles[0], values), terms), ()))
                 unpack_(tiles[0], step[-1].file.values(), values)
@@ -254,9 +246,7 @@ class OwnMerger(FragmentMerger):
 
     def _by_function(self, pseudo_gradients: Sequence[TiledPseudoGradient]) -> Tensor:
         assert self._merge is not None
-        pseudo_gradients = [
-            pseudo_gradient for pseudo_gradient in pseudo_gradients if pseudo_gradient.coefficient
-        ]
+        pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
         change = torch.zeros(self.fragment.numel)
         sent = torch.zeros(len(pseudo_gradients), self.fragment.numel)
         for flat, pseudo_gradient in zip(sent, pseudo_gradients, strict=True):
@@ -264,9 +254,7 @@ class OwnMerger(FragmentMerger):
                 unpack_(tile, pseudo_gradient.tiles[tile.number].file.values(), flat)
         for piece in self._pieces if pseudo_gradients else ():
             stacked = -torch.stack([self._view(flat, piece) for flat in sent])
-            weights = torch.tensor(
-                [pseudo_gradient.coefficient for pseudo_gradient in pseudo_gradients]
-            )
+            weights = torch.tensor([each.coefficient for each in pseudo_gradients])
             merged: object = self._merge(stacked, weights, self._name_of(piece))
             if not isinstance(merged, Tensor) or merged.shape != stacked.shape[1:]:
                 what = tuple(merged.shape) if isinstance(merged, Tensor) else type(merged).__name__

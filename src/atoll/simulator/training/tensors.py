@@ -181,25 +181,18 @@ class RunTensors(Payload):
         process.pseudo_gradients[number] = work
 
     def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
-        process, sends = (
-            self._processes[pseudo_gradient.id.learner],
-            self._sites[pseudo_gradient.id.learner].sends,
-        )
-        work, fragment = (
-            process.pseudo_gradients[pseudo_gradient.id.number].clone(),
-            self.layout.fragments[pseudo_gradient.fragment],
-        )
+        id, number = pseudo_gradient.id, pseudo_gradient.fragment
+        process, sends = self._processes[id.learner], self._sites[id.learner].sends
+        work, fragment = process.pseudo_gradients[id.number].clone(), self.layout.fragments[number]
         if sends is not None:
-            now = self.states[pseudo_gradient.fragment].published
-            change = now.values - self._before.get(pseudo_gradient.fragment, now.values)
+            now = self.states[number].published
+            change = now.values - self._before.get(number, now.values)
             work = -sends(
                 Upload(-work, now.values, change, now.version, process.progress, fragment.pieces)
             )
         first = fragment.first_buffer
-        work[first:] += process.bases[pseudo_gradient.fragment][
-            first:
-        ]  # buffers are sent as values
-        self._sent[str(pseudo_gradient.id)] = work
+        work[first:] += process.bases[number][first:]  # buffers are sent as values
+        self._sent[str(id)] = work
         return b""
 
     def fetch(self, learner: str, fragment: int, version: int) -> None:

@@ -212,7 +212,7 @@ class TransferDesk:
                 stale = Reason("stale", effect.reason.sentence)
                 self._driver.uploads.drop((pseudo_gradient.id, pseudo_gradient.fragment), stale)
                 raise _rejection(stale)
-            if isinstance(effect, fx.Discard) and effect.pseudo_gradient == pseudo_gradient.id:
+            if isinstance(effect, fx.Discard) and effect.id == pseudo_gradient.id:
                 raise _rejection(effect.reason)
 
     async def _take_initial(self, reserved: Reserved, checked: Checked) -> None:
@@ -299,7 +299,7 @@ class TransferDesk:
         fragment, member = state.fragments[number], state.roster.members.get(id.learner)
         if fragment.has_merged(id):
             mark = fragment.marks[id.learner]
-            if mark.pseudo_gradient == id.number:
+            if mark.number == id.number:
                 return True
             raise _rejection(
                 Reason("counted", f"version {mark.version} has a newer pseudo-gradient")
