@@ -125,11 +125,11 @@ def test_lost_work_of_a_learner_is_not_shown_as_merged():
 
 def test_json_always_has_the_keys_that_0_6_has_promised():
     """Users' scripts read these. A change belongs in the changelog."""
-    of_run = """run state why answers silent_s epoch progress left_s merged_steps budget_steps
-        trained_tokens merged_tokens tokens_per_s merges last_merge_s sync_interval bytes_in
-        bytes_out cost changes findings warnings missing sites"""
+    of_run = """run state why answers silent_s syncer_epoch progress left_s merged_steps
+        budget_steps trained_tokens merged_tokens tokens_per_s merges last_merge_s
+        sync_interval_steps bytes_up bytes_down cost changes findings warnings missing sites"""
     of_site = """state trouble process step step_s tokens merged_tokens share figures up_mbit_s
-        down_mbit_s bytes_in bytes_out"""
+        down_mbit_s bytes_up bytes_down"""
     known, unknown = summary(Poll(STATUS), "reef"), summary(Poll({}, "refused"), "reef")
     assert list(known) == list(unknown) == of_run.split()
     assert list(known["sites"]["site-a"]) == of_site.split()

@@ -156,7 +156,9 @@ def test_syncer_moves_with_a_store_and_its_old_machine_cannot_take_it_back(lab: 
     lab.boot("a")
     lab.set_online("a", True)
     said = lab.run("a", "bash .atoll/reef/syncer/start.sh 2>&1 || true")
-    assert "has moved the run's syncer" in said and status()["epoch"] == before["epoch"]
+    assert (
+        "has moved the run's syncer" in said and status()["syncer_epoch"] == before["syncer_epoch"]
+    )
     resume(lab)
     assert "a is removed from ssh://root@a" in lab.atoll(up(lab, "b", at))
     assert [*lab.work.glob("reef-output/a/out/checkpoint-*")]

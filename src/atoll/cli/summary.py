@@ -41,10 +41,10 @@ class SiteSummary:
     """The measured speed of its link to the syncer."""
     down_mbit_s: float | None
     """The same from the syncer."""
-    bytes_in: int
-    """What the syncer has received from it since it connected."""
-    bytes_out: int
-    """What the syncer has sent to it since then."""
+    bytes_up: int
+    """What it has uploaded since it connected."""
+    bytes_down: int
+    """What it has downloaded since then."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class RunSummary:
     """Whether the syncer has just answered. If not, the figures are the last known ones."""
     silent_s: float
     """For how long it has been silent."""
-    epoch: int | None
+    syncer_epoch: int | None
     """A number that grows whenever a syncer starts."""
     progress: float | None
     """How much of the run is trained, from 0 to 1."""
@@ -79,15 +79,15 @@ class RunSummary:
     tokens_per_s: float | None
     """The speed of all sites together."""
     merges: int | None
-    """How many fragments have been merged."""
+    """How many merges there have been. Each is of one fragment of the model."""
     last_merge_s: float | None
     """How long ago the last merge was."""
-    sync_interval: int | None
+    sync_interval_steps: int | None
     """The steps between two merges of a fragment: H, or more if the links need it."""
-    bytes_in: int | None
-    """What the syncer has received since it started."""
-    bytes_out: int | None
-    """What it has sent."""
+    bytes_up: int | None
+    """What the sites have uploaded since the syncer started."""
+    bytes_down: int | None
+    """What they have downloaded."""
     cost: float | None
     """What the run has cost, by the prices in its run file."""
     changes: list[str]
@@ -125,7 +125,7 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
         why=health.get("why") or None,
         answers=poll.answers,
         silent_s=round(poll.silent_s, 1),
-        epoch=status.get("epoch"),
+        syncer_epoch=status.get("epoch"),
         progress=health.get("progress"),
         left_s=health.get("left_s"),
         merged_steps=status["merged_steps"] if has_steps else None,
@@ -135,9 +135,9 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
         tokens_per_s=health.get("tokens_per_s"),
         merges=status.get("tally", {}).get("merges"),
         last_merge_s=health.get("last_merge_s"),
-        sync_interval=status.get("sync_interval"),
-        bytes_in=counts.get("bytes_in"),
-        bytes_out=counts.get("bytes_out"),
+        sync_interval_steps=status.get("sync_interval"),
+        bytes_up=counts.get("bytes_in"),
+        bytes_down=counts.get("bytes_out"),
         cost=status.get("cost"),
         changes=status.get("changes", []),
         findings=status.get("findings", []),
@@ -164,6 +164,6 @@ def _site(learner: LearnerStatus, share: float) -> SiteSummary:
         figures=dict(learner.get("figures", {})),
         up_mbit_s=learner.get("up_mbit_s") or None,
         down_mbit_s=learner.get("down_mbit_s") or None,
-        bytes_in=learner.get("bytes_in", 0),
-        bytes_out=learner.get("bytes_out", 0),
+        bytes_up=learner.get("bytes_in", 0),
+        bytes_down=learner.get("bytes_out", 0),
     )
