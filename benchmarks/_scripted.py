@@ -20,7 +20,7 @@ from atoll.learner.run_terms import FirstContact
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Upload, in_lane_order
+from atoll.links.transport import TileUpload, in_lane_order
 from atoll.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.protocol.frames import decode
 from atoll.protocol.frames import encode as frame_of
@@ -65,11 +65,13 @@ class EncodedPseudoGradient:
 
     def upload(
         self, layout: Layout, fragment: int, pseudo_gradient: PseudoGradient | None
-    ) -> Upload:
+    ) -> TileUpload:
         """What the driver would send."""
         files = [self.file(tile.size) for tile in layout.tiles[fragment]]
         digests = {number: digest for number, (_, digest) in enumerate(files)}
-        return Upload(layout, fragment, pseudo_gradient, lambda tile: files[tile][0].body, digests)
+        return TileUpload(
+            layout, fragment, pseudo_gradient, lambda tile: files[tile][0].body, digests
+        )
 
 
 class Scripted:

@@ -22,7 +22,7 @@ from atoll.links import (
 from atoll.links.bulk_connection import BulkConnection, RateLimit
 from atoll.links.endpoint import endpoint_of
 from atoll.links.over_network import NetworkTransport
-from atoll.links.transport import Upload
+from atoll.links.transport import TileUpload
 from atoll.store.log.chain import Chain
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
@@ -84,7 +84,7 @@ def rig(new_syncer: Callable[..., ScriptedSyncer]) -> Iterator[Rig]:
 
 def send(rig: Rig, again: bool = False, wanted: Callable[[], bool] = lambda: True) -> None:
     rig.transport.upload(
-        rig.own, Upload(LAYOUT, 0, PSEUDO_GRADIENT, FILES.__getitem__), wanted, again
+        rig.own, TileUpload(LAYOUT, 0, PSEUDO_GRADIENT, FILES.__getitem__), wanted, again
     )
 
 
@@ -255,7 +255,7 @@ def test_printed_endpoint_does_not_show_the_pass(
 
 
 def test_only_large_tiles_show_the_speed_of_a_link(rig: Rig) -> None:
-    upload = Upload(LAYOUT, 0, PSEUDO_GRADIENT, lambda tile: FILES[tile])
+    upload = TileUpload(LAYOUT, 0, PSEUDO_GRADIENT, lambda tile: FILES[tile])
     rig.transport.send_tiles(rig.own, upload, [2])
     assert rig.transport.up.meter.bytes_s == 0
     rig.transport.send_tiles(rig.own, upload, [0])

@@ -22,7 +22,7 @@ from atoll.links import LinkError
 from atoll.links.choice import transport_for
 from atoll.links.endpoint import endpoint_of
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Transport, Upload
+from atoll.links.transport import TileUpload, Transport
 from atoll.protocol.invite import Invite
 from atoll.store.interface import Body
 from atoll.tensors import Layout
@@ -55,7 +55,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
         connection = stack.enter_context(closing(transport.connect()))
         for fragment, tiles in enumerate(layout.tiles):
             yield fragment / layout.num_fragments
-            upload = Upload(layout, fragment, None, partial(_tile_file, tensors, tiles))
+            upload = TileUpload(layout, fragment, None, partial(_tile_file, tensors, tiles))
             _upload(transport, connection, upload)
 
 

@@ -22,7 +22,7 @@ from atoll.learner.island.jobs import CutJob, Jobs
 from atoll.learner.island.shard import NotFiniteError
 from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.links.transfer_threads import Connection
-from atoll.links.transport import Transport, Upload
+from atoll.links.transport import TileUpload, Transport
 from atoll.store.log.chain import tile_digest, version_digest
 from atoll.store.log.values import Arrivals
 from atoll.tensors.published import TileUpdate, Update, Version
@@ -85,7 +85,7 @@ class Transfers:
     ) -> ev.Uploaded | ev.UploadFailed:
         try:
             payload = self.encoded(job)
-            upload = Upload(
+            upload = TileUpload(
                 self._layout,
                 pseudo_gradient.fragment,
                 pseudo_gradient,
@@ -208,7 +208,7 @@ class Transfers:
                 f"{error}, so the run can't start with this model: initialise it. After "
                 "model.to_empty(...), call reset_parameters() on each layer"
             ) from None
-        upload = Upload(self._layout, fragment, None, bodies.__getitem__)
+        upload = TileUpload(self._layout, fragment, None, bodies.__getitem__)
         for attempt in count():
             try:
                 self.transport.upload(own, upload, is_wanted, again=attempt > 0)

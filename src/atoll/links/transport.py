@@ -41,7 +41,7 @@ TRIES = 3
 
 
 @dataclass(frozen=True)
-class Upload:
+class TileUpload:
     """An upload: a pseudo-gradient, or version 0 of a fragment if `pseudo_gradient` is None. `file`
     gives the bytes of the tile with that number, and may encode them only then.
     """
@@ -151,7 +151,7 @@ class Transport(ABC):
         """
 
     def upload(
-        self, own: Connection, upload: Upload, wanted: Callable[[], bool], again: bool
+        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool], again: bool
     ) -> None:
         """Send all tiles and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
 
@@ -175,7 +175,7 @@ class Transport(ABC):
     def send_tiles(
         self,
         own: Connection,
-        upload: Upload,
+        upload: TileUpload,
         numbers: Sequence[int] | None = None,
         wanted: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -195,7 +195,9 @@ class Transport(ABC):
 
         self.up.carry(own, in_lane_order(layout, upload.fragment, numbers), send)
 
-    def _commit(self, own: Connection, upload: Upload, wanted: Callable[[], bool]) -> Sequence[int]:
+    def _commit(
+        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool]
+    ) -> Sequence[int]:
         """Commit, and return the tiles that are missing."""
         path = self.endpoint.path(f"{upload.place}/{COMMIT}")
         request = Request("POST", path, upload.commit())
