@@ -59,7 +59,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
             _upload(transport, connection, upload)
 
 
-def _upload(transport: Transport, connection: Connection, upload: Upload) -> None:
+def _upload(transport: Transport, connection: Connection, upload: TileUpload) -> None:
     """Send a fragment, also across a broken link or a restart of the syncer."""
     transport.up.note_progress()
     while True:
