@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import re
 import subprocess
+from typing import TYPE_CHECKING
 
 import write_reference
-from trainers.play import Player
 from trainers.row import HERE, all_rows
 from trainers.verdict import Alone, Together, judge, share_of_different
+
+if TYPE_CHECKING:  # it needs the extras, and the test of the README has none
+    from trainers.play import Player
 
 PAGE = HERE.parents[1] / "docs" / "trainers.md"
 README = HERE.parents[1] / "README.md"
