@@ -39,13 +39,22 @@ class Bug:
     wrong: str
     near: str
 
+    def fits(self) -> bool:
+        """Whether the source still has exactly one place for it."""
+        return (ROOT / "src/atoll" / self.file).read_text().count(self.right) == 1
+
+
+def all_bugs() -> list[Bug]:
+    """The bugs in `tests/planted_bugs.toml`."""
+    listed = tomllib.loads((ROOT / "tests/planted_bugs.toml").read_text())["bug"]
+    return [Bug(**bug) for bug in listed]
+
 
 def main(words: list[str]) -> int:
     """Print a line for each bug, and a summary."""
-    listed = tomllib.loads((ROOT / "tests/planted_bugs.toml").read_text())["bug"]
-    bugs = [Bug(**bug) for bug in listed if not words or any(word in bug["what"] for word in words)]
+    bugs = [bug for bug in all_bugs() if not words or any(word in bug.what for word in words)]
     for bug in bugs:
-        if (ROOT / "src/atoll" / bug.file).read_text().count(bug.right) != 1:
+        if not bug.fits():
             sys.exit(f"{bug.file} doesn't have `{bug.right}` exactly once: update the bug")
     stages = []
     with tempfile.TemporaryDirectory(prefix="atoll-bugs-") as folder:

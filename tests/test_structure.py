@@ -22,6 +22,7 @@ import pytest
 
 import atoll
 import draw_map
+import plant_bugs
 from structure import rules
 from structure.rules import Complaint
 
@@ -49,6 +50,11 @@ def listed(paths: Iterable[Path], rule: Callable[[ast.Module, Path], Iterable[Co
         for path in paths
         for each in rule(parse(path), path)
     )
+
+
+def test_every_planted_bug_still_fits_the_source() -> None:
+    """CI doesn't plant them, so a change of the source could leave one behind."""
+    assert [bug.what for bug in plant_bugs.all_bugs() if not bug.fits()] == []
 
 
 def test_no_two_classes_have_the_same_name() -> None:
