@@ -67,20 +67,16 @@ def main() -> None:
     layout = Layout.from_specs([TensorSpec("w", (asked.width, asked.width), "matrix")], 1)
     # Each byte of a copy is read and written, so half as many are enough.
     source = torch.ones(int(layout.numel * (4 + 0.53 * (M + 1)) / 2), dtype=torch.uint8)
-    pseudo_gradients: dict[str, Callable[[], object]] = {
-        "copy": partial(source.clone().copy_, source)
-    }
+    timed: dict[str, Callable[[], object]] = {"copy": partial(source.clone().copy_, source)}
     for name, use in {"fused": fused, "torch": kernels}.items():
         for codec in CODECS:
             found = parts(use, codec, layout.tiles[0])
-            pseudo_gradients |= {
-                f"{name} {codec} {part}": pseudo_gradient for part, pseudo_gradient in found.items()
-            }
-    costs: dict[str, list[float]] = {name: [] for name in pseudo_gradients}
+            timed |= {f"{name} {codec} {part}": work for part, work in found.items()}
+    costs: dict[str, list[float]] = {name: [] for name in timed}
     for _ in range(asked.repeats):
-        for name, pseudo_gradient in pseudo_gradients.items():
+        for name, work in timed.items():
             began_s = time.process_time()
-            pseudo_gradient()
+            work()
             costs[name].append((time.process_time() - began_s) / layout.numel * 1e9)
     report = {name: round(median(each), 2) for name, each in costs.items()}
     print(

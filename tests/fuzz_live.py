@@ -234,8 +234,8 @@ class Attack:
             "troubles": lambda: tuple(
                 dice.choices(["disk", "clock", "", "x"], k=dice.randrange(4))
             ),
-            "sending": lambda: tuple(self._cut(now) for _ in range(dice.randrange(4))),
-            "sent": lambda: tuple(self._cut(now) for _ in range(dice.randrange(4))),
+            "sending": lambda: tuple(self._described(now) for _ in range(dice.randrange(4))),
+            "sent": lambda: tuple(self._described(now) for _ in range(dice.randrange(4))),
             "ahead": lambda: self._number(),
             "lease": lambda: self._number(),
         }
@@ -247,7 +247,7 @@ class Attack:
             now, **{name: odd[name]() for name in dice.sample(list(odd), dice.randrange(4))}
         )
 
-    def _cut(self, now: Standing) -> PseudoGradient:
+    def _described(self, now: Standing) -> PseudoGradient:
         dice = self.dice
         life = now.incarnation if dice.random() < 0.9 else self._number()
         first = self._number([0, 0, 100, *NUMBERS])
@@ -265,7 +265,7 @@ class Attack:
 
     def _contribute(self, client: Client) -> None:
         """Upload a random pseudo-gradient."""
-        dice, pseudo_gradient = self.dice, self._cut(client.standing)
+        dice, pseudo_gradient = self.dice, self._described(client.standing)
         if dice.random() < 0.5:  # a valid pseudo-gradient with random values
             now, fragment = client.standing, dice.randrange(2)
             id, base = (

@@ -97,7 +97,7 @@ MIN_LEARNERS = 3
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What the core knows about a pseudo-gradient. `name` is its pseudo-gradient's ID."""
+    """What the core knows about a pseudo-gradient. `name` is its ID."""
 
     name: str
     weight: float
@@ -136,8 +136,8 @@ class Sums:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A coefficient for each pseudo-gradient, in the order of the claims. Skip a pseudo-gradient
-    whose coefficient is 0, because its values may overflow. All coefficients may be 0.
+    """A coefficient for each pseudo-gradient, in the order of the claims. Skip one whose
+    coefficient is 0, because its values may overflow. All coefficients may be 0.
     """
 
     parameters: tuple[float, ...]
