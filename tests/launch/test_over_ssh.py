@@ -20,10 +20,11 @@ from safetensors.torch import load_file
 
 import warm
 from atoll.launch.engines import engine_at
+from atoll.launch.overview import looking_at
 from atoll.learner.island.saved_shard import EVERY_S
 from atoll.node.part import SshTunnel
 from atoll.node.tunnel import Forward, tunnel_commands
-from atoll.runs.run_folder import RunFolder, free_port
+from atoll.runs.run_folder import RunFolder, folders_here, free_port
 from cli.served import command
 from engines.user import TRAIN
 from launch.strangers import STRANGERS, plant_strangers
@@ -222,6 +223,13 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
     assert Path("reef-output/a/metrics.json").exists() and not (boxes / "a/.atoll/reef/a").exists()
     last = steps_merged(capsys)
     assert last["sites"]["b"]["process"] == after["sites"]["b"]["process"]
+
+    # The syncer exits after `ls` or `watch` has seen it running, but before they have reached it.
+    with looking_at(*folders_here()) as onlooker:
+        run = onlooker.run
+        assert command("down", "reef", "--only-stop") == 0
+        until(lambda: not run.state_now("syncer", run.syncer_on).is_active, "the syncer's exit", 60)
+        assert onlooker.poll().status["health"]["state"] == "finished"
     assert command("down", "reef") == 0
 
 

@@ -69,6 +69,9 @@ class Onlooker:
                 poll = self.watcher.poll()
         except (EngineError, RefusedHereError) as error:
             return Poll({}, str(error))
+        if tunnel_s and not poll.answers:  # it may have exited since we saw it, as at a run's end
+            run.find([])
+            return self._ask_syncer()
         return poll
 
 
