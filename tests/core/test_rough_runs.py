@@ -113,8 +113,8 @@ class RoughWorld(World):
             state, kept = node.core.state, self.payload.kept[node.name]
             if node.alive and state.phase != OVER:
                 orders = [*node.queued, *node.cuts.values(), *node.installs.values()]
-                pseudo_gradients = {order.fragment for order in of(orders, fx.CutOrder)}
-                assert pseudo_gradients == {held.number for held in state.holdings if held.cut}
+                cuts = {order.fragment for order in of(orders, fx.CutOrder)}
+                assert cuts == {held.number for held in state.holdings if held.cut}
                 installs = {order.fragment for order in of(orders, fx.InstallOrder)}
                 assert installs == {held.number for held in state.holdings if held.install}
             ledgers = [holding.ledger for holding in state.holdings if state.phase != OVER]
@@ -129,9 +129,7 @@ class RoughWorld(World):
             wanted += (
                 [part.pseudo_gradient for part in fragment.merge.terms] if fragment.merge else []
             )
-        assert set(self.syncer.weights) <= {
-            f"{pseudo_gradient.id}/{pseudo_gradient.fragment}" for pseudo_gradient in wanted
-        }
+        assert set(self.syncer.bodies) <= {f"{each.id}/{each.fragment}" for each in wanted}
 
 
 def check_lives(state: SyncerState) -> None:
