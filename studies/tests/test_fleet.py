@@ -133,7 +133,8 @@ def test_memory_is_flat_in_simulated_time() -> None:
 
 
 def test_goodput_hardly_depends_on_the_number_of_fragments() -> None:
-    few, many = (measure(ChipRun(learners=4, days=0.08, fragments=P)) for P in (4, 24))
+    """Participation falls by about 0.01. It takes a day for its error to be smaller than that."""
+    few, many = (measure(ChipRun(learners=4, days=1.0, fragments=P)) for P in (4, 24))
     assert many.goodput.mean == pytest.approx(few.goodput.mean, abs=0.02)
     assert many.participation.mean < few.participation.mean
 
