@@ -28,6 +28,7 @@ from atoll.runs.run_folder import free_port
 from atoll.runs.watcher import fetch_status
 from atoll.store.folder import FolderBlobs
 from atoll.store.log.reader import blobs_of, read_run
+from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import settings_from
 from cli.served import command
 from merger import counting
@@ -167,15 +168,16 @@ def test_pool_is_not_closed_while_another_thread_still_ends_its_mergers(
 def test_frozen_merger_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "PING_S", 0.1)
     monkeypatch.setenv(warm.ADDRESS, "")
-    with serving(tmp_path, counting.settings(), new=True) as service, ExitStack() as stack:
-        counter = Counter(operators_invite(service.address.port))
+    service = SyncerService(counting.settings(), SyncerOptions(tmp_path, SECRET, new=True))
+    with ExitStack() as stack:
+        stack.callback(service.stop)
+        counter = Counter(operators_invite(service.start().port))
         stack.callback(counter.learner.close, 0.0)
         counter.train(2)
         os.kill(mergers_of(os.getpid())[0], signal.SIGSTOP)
         monkeypatch.setattr(pool, "SILENCE_S", 1.0)
-        assert service.wait(LIMIT_S) and isinstance(service.error, MergerLost)
-        assert "hasn't answered for" in str(service.error)
-        service.error = None
+        assert service.wait(LIMIT_S)
+    assert isinstance(service.error, MergerLost) and "hasn't answered for" in str(service.error)
 
 
 def test_syncer_gives_up_if_its_mergers_keep_dying(tmp_path: Path) -> None:

@@ -85,10 +85,12 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
 
 
 def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> None:
-    with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.1), new=True) as service:
-        with mock.patch.object(service.bill, "over_limit", side_effect=ZeroDivisionError):
-            assert service.wait(5) and isinstance(service.error, ZeroDivisionError)
-        service.error = None
+    with (
+        pytest.raises(ZeroDivisionError),
+        serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.1), new=True) as service,
+        mock.patch.object(service.bill, "over_limit", side_effect=ZeroDivisionError),
+    ):
+        assert service.wait(5)
 
 
 def test_limits_hold_after_an_error_in_the_pages_history(
