@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from select import select
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -25,7 +26,7 @@ from atoll.protocol.constants import (
     MODEL_FILES,
 )
 from atoll.protocol.passes import Role, issue
-from atoll.syncer import Refusal, allowance
+from atoll.syncer import Refusal, allowance, notes
 from atoll.syncer.api.handlers import LARGE_BODIES
 from atoll.syncer.notes import LONGEST_LINE, MAX_LINES
 from atoll.syncer.open_run import GlobalParameters, OpenRun
@@ -167,8 +168,12 @@ def test_layout_far_larger_than_that_of_the_run_is_not_even_read(tmp_path: Path)
         client.leave()
 
 
-def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_is_limited(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A learner whose every message is refused with another text must not fill the disk."""
+    clock = SimpleNamespace(monotonic=lambda: 0.0)  # a real minute could end among the messages
+    monkeypatch.setattr(notes, "time", clock)
     caplog.set_level("INFO", "atoll.syncer")
     with serving(tmp_path, settings_of(), new=True) as service:
         client = begun(service.address.port)
@@ -178,6 +183,9 @@ def test_log_is_limited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
         assert MAX_LINES - 10 < len(caplog.messages) < MAX_LINES + 10
         assert "more than 300 messages in a minute" in caplog.text
         assert max(map(len, caplog.messages)) <= LONGEST_LINE
+        clock.monotonic = lambda: 60.0
+        driver.context.notes.refused("guest", Reason("layout", "a minute later"))
+        assert "a minute later" in caplog.text
         client.leave()
 
 
