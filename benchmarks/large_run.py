@@ -42,8 +42,8 @@ from atoll.runs.run_folder import RunFolder, free_port, invite_at
 from atoll.runs.watcher import fetch_status
 from atoll.tensors.raw_bytes import byte_view
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from scripts.s3_server import s3_server
+sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
+from s3_server import s3_server
 
 WIDTH = 2048
 WAIT_S = 1800.0

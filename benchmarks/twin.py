@@ -28,17 +28,17 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
 
 from _common import machine, processor, write_results
 from _linked_run import LinkedRun
 from _twin_site import NUMEL, steps_of_sites
 from safetensors.torch import load_file
-from scripts.s3_server import s3_server
 
 from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.proxy import Shape
 from atoll.runs.run_folder import free_port
+from s3_server import s3_server
 
 STEP_S = 2.0
 LEAST_SHARE = 0.9

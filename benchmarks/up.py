@@ -28,8 +28,8 @@ from atoll.protocol.addresses import Address
 from atoll.protocol.invite import read_invite
 from atoll.runs.watcher import fetch_status
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from scripts.lab import ACTIVATE, ROOT, Lab, lab, wait_until, why_not
+sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
+from lab import ACTIVATE, ROOT, Lab, lab, wait_until, why_not
 
 TRAIN = """
 import time, torch

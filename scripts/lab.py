@@ -59,7 +59,7 @@ def why_not(*needs: Path) -> str:
     return f"{', '.join(missing)} isn't installed: run `make test-engines`" if missing else ""
 
 
-def wait_until(what: Callable[[], T], about: str) -> T:
+def wait_until(what: Callable[..., T], about: str) -> T:
     """Wait until `what` returns something true, and return that."""
     until_s = time.monotonic() + LIMIT_S
     while not (found := what()):

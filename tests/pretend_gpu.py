@@ -192,7 +192,8 @@ def _device(tensor: Tensor) -> torch.device:
 def place(tensor: Any, device: torch.device, written: Clock | None = None) -> Any:
     """Label a new tensor."""
     if type(tensor) is Tensor and _label(tensor) is None:
-        label = tensor.untyped_storage().label = Label(device, tensor.untyped_storage().nbytes())
+        storage: Any = tensor.untyped_storage()
+        label = storage.label = Label(device, storage.nbytes())
         label.written = written or Clock()
     return tensor
 
@@ -297,14 +298,15 @@ class _Operations(TorchDispatchMode):
 
 def install() -> None:
     """Plug in the pretend GPU, for this thread and all that start later."""
-    devices.Stream = Stream
-    accelerator = devices.accelerator = SimpleNamespace()
+    patch, accelerator = setattr, SimpleNamespace()  # the stand-ins have other types
+    patch(devices, "Stream", Stream)
+    patch(devices, "accelerator", accelerator)
     accelerator.current_accelerator = lambda: torch.device("cuda")
     accelerator.current_stream, accelerator.set_stream = _current_stream, _set_stream
     accelerator.device_index = _on_gpu
-    torch.cuda.set_device = lambda device: _select(_named(device).index)
-    torch.cuda.get_device_name = lambda _: "pretend GPU"
-    Tensor.record_stream = lambda tensor, stream: _label(tensor).recorded.add(stream)
+    patch(torch.cuda, "set_device", lambda device: _select(_named(device).index))
+    patch(torch.cuda, "get_device_name", lambda _: "pretend GPU")
+    patch(Tensor, "record_stream", lambda tensor, stream: _label(tensor).recorded.add(stream))
     start = threading.Thread.start
 
     def start_with_gpu(thread: threading.Thread) -> None:
@@ -317,6 +319,6 @@ def install() -> None:
         thread.run = run
         start(thread)
 
-    threading.Thread.start = start_with_gpu
+    patch(threading.Thread, "start", start_with_gpu)
     _Devices().__enter__()
     _Operations().__enter__()

@@ -235,7 +235,10 @@ def _slowed(island: Island, slower: float, num_processes: int) -> Island:
         down_bytes_s=link.down_bytes_s / slower,
         bulk_s=slower * link.bulk_s,
     )
-    times = {"step_s": slower * island.step_s, "joins_at_s": slower * island.joins_at_s}
+    times: dict[str, Any] = {
+        "step_s": slower * island.step_s,
+        "joins_at_s": slower * island.joins_at_s,
+    }
     return replace(island, link=link, num_processes=num_processes, **times)
 
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from atoll.store.interface import Body
+from atoll.store.interface import Blobs, Body
 from atoll.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
 from atoll.store.log.values import Download, Get, TileReader, TileWriter, write_full
 from atoll.tensors.merge import Measured
@@ -56,7 +57,7 @@ class Versions:
         self.fragment, self.tiles = fragment, tiles
         self.files: dict[str, bytes] = {}
         name = version_name(fragment, 0, 1, 0, ALL)
-        saved = write_full(self, name, tiles, lambda tile: packed(tile, values))
+        saved = write_full(cast(Blobs, self), name, tiles, lambda tile: packed(tile, values))
         self.chain = Chain(saved.stored(name, 1))
         self.published = copy_of(self.get, tiles, self.chain)
 
@@ -70,7 +71,7 @@ class Versions:
     def move_to(self, values: Tensor, codec: Codec = "fp32") -> Published:
         """Publish the next version, as close to these values as the codec allows."""
         name = version_name(self.fragment, self.chain.version + 1, 1, 0, INCREMENT)
-        writer, change = TileWriter(self, name), values - self.published.values
+        writer, change = TileWriter(cast(Blobs, self), name), values - self.published.values
         for tile in self.tiles:
             sent = packed(tile, values if tile.is_buffer else change)
             writer.increment(tile, Measured(TileFile.of(tile.codec(codec), sent), ()))

@@ -172,7 +172,7 @@ def test_a_rigid_job_starts_again_on_spares() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [elastic_island, rigid_island])
 @pytest.mark.parametrize("chips", [10_000, 1_200_000])
-def test_skipping_quiet_steps_changes_nothing(make, chips: int) -> None:  # type: ignore[no-untyped-def]
+def test_skipping_quiet_steps_changes_nothing(make, chips: int) -> None:
     site = Site(chips, 1.0, "twice")
     step_by_step = Job(make(site, CHIPS), CHIPS.step_s, fast_forward=False)
     quick = Job(make(site, CHIPS), CHIPS.step_s)

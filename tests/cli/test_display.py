@@ -14,7 +14,7 @@ from atoll.core.syncer.causes import MISSING, sentence
 from atoll.demo.report import Fault, Report
 from atoll.runs.progress import Progress
 
-STATUS: dict[str, Any] = {
+STATUS: Any = {
     "phase": "training",
     "registered": 3,
     "live": 2,
@@ -137,7 +137,7 @@ def test_file_gets_the_time_left_at_the_start_and_at_each_tenth(
 
 def test_sites_with_the_same_data_share_a_line() -> None:
     site = {"data": "#x", "steps": 50.0, "counted": 30.0, "passes": 0.5, "share": 0.6}
-    seen = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
+    seen: Any = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
     assert data_seen({"seen": seen, "by_shares": True}) == [
         (
             "the model has seen 60 steps of the data of a, b (as many rows as 1.0 passes), "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import socket
 import subprocess
 import sys
 
@@ -65,7 +66,7 @@ def test_read_only_disk_is_a_failure(monkeypatch, tmp_path):
 
 
 def test_a_kernel_without_bbr_is_a_warning_with_the_fix(monkeypatch):
-    monkeypatch.setattr(doctor_module.socket, "TCP_CONGESTION", -1, raising=False)
+    monkeypatch.setattr(socket, "TCP_CONGESTION", -1, raising=False)
     found = doctor_module.examine_congestion_control()
     assert found.status == "warn" and "modprobe tcp_bbr" in found.note
 

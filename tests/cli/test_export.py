@@ -243,7 +243,7 @@ def test_library_model_is_exported_with_its_files_and_tensor_names(tmp_path):
 
 def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_path):
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
-    save_file({"other.name": model[0].weight}, tmp_path / "base.safetensors")
+    save_file({"other.name": model.get_parameter("0.weight")}, tmp_path / "base.safetensors")
     model.bfloat16()[0].weight.requires_grad_(False)
     layout = Layout.from_module(model, 1)
     found = Parameters("reef", layout, tensors_of(model), (1,), "store", ModelFiles())
@@ -252,7 +252,7 @@ def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_pa
     write_model(tmp_path / "whole", found, str(tmp_path / "base.safetensors"))
     loaded = load_file(tmp_path / "whole/model.safetensors")
     torch.testing.assert_close(loaded, dict(model.state_dict()), rtol=0, atol=0)
-    save_file({"0.weight": model[0].weight * 1.01}, tmp_path / "base.safetensors")
+    save_file({"0.weight": model.get_parameter("0.weight") * 1.01}, tmp_path / "base.safetensors")
     with pytest.raises(SettingsError, match=r"has other values for them, such as 0\.weight"):
         write_model(tmp_path / "wrong", found, str(tmp_path))
     assert not (tmp_path / "wrong").exists()
@@ -331,7 +331,7 @@ def test_instructions_of_an_export_fail_if_they_would_load_nothing(tmp_path):
         exec(code.replace("path/of/this/folder", str(folder)), {"model": model})
 
     load(same := torch.nn.Sequential(torch.nn.Linear(4, 4)), tmp_path / "model")
-    assert torch.equal(same[0].weight, trained[0].weight)
+    assert torch.equal(same.get_parameter("0.weight"), trained.get_parameter("0.weight"))
     with pytest.raises(AssertionError, match=r"has no tensor 0\."):
         load(torch.nn.Sequential(same), tmp_path / "model")
     with pytest.raises(AssertionError, match="no weights"):

@@ -28,7 +28,7 @@ def test_runs_are_listed_even_beside_a_damaged_one(capsys: pytest.CaptureFixture
     assert listed(capsys, 0) == {}
     for name in ("new", "over", "damaged"):
         assert command("init", name, "--address", f"127.0.0.1:{free_port()}") == 0
-    status = {"phase": "ended", "cost": 12.5, "health": {"state": "finished", "progress": 1.0}}
+    status: Any = {"phase": "ended", "cost": 12.5, "health": {"state": "finished", "progress": 1.0}}
     save_status(RunFolder(Path("over")).blobs(), status)
     Path("damaged/run.invite").write_text("{")
     runs = listed(capsys, 1)

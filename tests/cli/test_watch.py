@@ -22,7 +22,7 @@ from atoll.runs.watcher import Poll, Watcher
 from cli.served import command, served
 
 WAITING = "1 of 2 required sites are live"
-STATUS: dict[str, Any] = {
+STATUS: Any = {
     "phase": "training",
     "waiting": WAITING,
     "health": {
@@ -83,7 +83,7 @@ def shown(look: Poll) -> str:
 )
 def test_advice_names_the_run_so_that_it_is_found(run: str, argument: str):
     health = {**STATUS["health"], "why": "atoll remove RUN b"}
-    line = first_line(Poll({**STATUS, "health": health}), "reef", Path(run))
+    line = first_line(Poll(STATUS | {"health": health}), "reef", Path(run))
     assert line.endswith(f"atoll remove {argument} b")
 
 
@@ -97,7 +97,7 @@ def test_watch_shows_state_learners_and_traffic():
         assert words in text
     assert "not answered" not in text
     left = {**STATUS["health"], "state": "healthy", "why": "", "left_s": 200.0}
-    assert shown(Poll({**STATUS, "health": left})).startswith("run 'reef' healthy, 24%, 3 min left")
+    assert shown(Poll(STATUS | {"health": left})).startswith("run 'reef' healthy, 24%, 3 min left")
 
 
 def test_silent_syncer_is_shown_with_the_last_figures():
@@ -113,7 +113,7 @@ def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
     why = "0 of 1 required sites are live\nmissing site-a, site-b"
     health = {**STATUS["health"], "why": why}
     gone = {"registered": 0, "live": 0, "away": 0, "expected": 2, "learners": {}}
-    text = shown(Poll({**STATUS, **gone, "health": health}))
+    text = shown(Poll(STATUS | gone | {"health": health}))
     assert why in text and "0 of 2 sites live, 12 merges" in text
     assert "merging" not in text and "joined" not in text
 
@@ -190,7 +190,7 @@ def test_finished_run_is_shown_even_if_another_has_its_port(tmp_path, capsys):
         assert command("init", folder.root, "--address", f"127.0.0.1:{port}") == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    save_status(over.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
+    save_status(over.blobs(), STATUS | {"phase": "ended", "health": health, "times": times})
     with served(present.root / "present.toml", present.root):
         capsys.readouterr()
         assert command("watch", over.root, "--once") == 0
@@ -206,7 +206,7 @@ def finished(tmp_path: Path) -> RunFolder:
     assert command("init", folder.root, "--address", address, "--steps", 1000) == 0
     health = {**STATUS["health"], "state": "finished"}
     times = {"training": 1000.0, "ended": 1060.0}
-    save_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": times})
+    save_status(folder.blobs(), STATUS | {"phase": "ended", "health": health, "times": times})
     return folder
 
 
@@ -226,5 +226,5 @@ def test_ended_run_in_a_store_is_shown_from_its_invite(tmp_path):
     folder = RunFolder(tmp_path / "reef")
     assert command("init", folder.root, "--at", tmp_path / "shared") == 0
     health = {**STATUS["health"], "state": "finished"}
-    save_status(folder.blobs(), {**STATUS, "phase": "ended", "health": health, "times": {}})
+    save_status(folder.blobs(), STATUS | {"phase": "ended", "health": health, "times": {}})
     assert watch(folder.invite, "--once") == 0

@@ -30,8 +30,8 @@ def digest(seed: int) -> str:
     def record(party: str, now_s: float, event: object, effects: list[Any]) -> None:
         seen.update(f"{party} {now_s!r} {event!r} {effects!r}\n".encode())
 
-    def watched(*drawn: Any) -> World:
-        world = draw(*drawn)
+    def watched(*drawn: Any, **named: Any) -> World:
+        world = draw(*drawn, **named)
         world.recorders.append(record)
         return world
 

@@ -109,6 +109,7 @@ class RoughWorld(World):
             self.twins[name] = node.core, twin
 
     def check_between_events(self) -> None:
+        assert isinstance(self.payload, Copies)
         for node in self.learners.values():
             state, kept = node.core.state, self.payload.kept[node.name]
             if node.alive and state.phase != OVER:
@@ -120,11 +121,13 @@ class RoughWorld(World):
             ledgers = [holding.ledger for holding in state.holdings if state.phase != OVER]
             pseudo_gradients = [each for ledger in ledgers for each in ledger.outstanding]
             assert kept == {(each.fragment, each.id.number) for each in pseudo_gradients}
-        state = self.syncer.core.state
+        syncer = self.syncer.core.state
         wanted = []
-        for fragment in state.fragments:
+        for fragment in syncer.fragments:
             wanted += [
-                each for name in state.roster.members for each in fragment.pseudo_gradients_of(name)
+                each
+                for name in syncer.roster.members
+                for each in fragment.pseudo_gradients_of(name)
             ]
             wanted += (
                 [part.pseudo_gradient for part in fragment.merge.terms] if fragment.merge else []
@@ -170,6 +173,7 @@ def test_rough_run_keeps_its_books_and_recovers(seed: int) -> None:
         world.check_between_events()
     storm.over = True
     for node in world.learners.values():
+        assert isinstance(node, RoughNode)
         node.is_rough = False
     swarm.heal(world)
     if world.run.budget_tokens < 10**12:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from dataclasses import replace
 from typing import Any
 
@@ -40,7 +40,7 @@ class Work(Payload):
 
     def __init__(self) -> None:
         super().__init__()
-        self.steps: Counter[str] = Counter()
+        self.steps = defaultdict[str, float](float)
         self.merges: list[Merge] = []
 
     def merge(self, order: Merge, terms: dict[str, bytes]) -> str:
@@ -91,7 +91,7 @@ def finish(run: Run) -> dict[str, float]:
     assert {node.over_code for node in nodes} == {ENDED}, "everybody has the final model"
     assert isinstance(run.world.payload, Work)
     steps = run.world.payload.steps
-    return {node.name: len(nodes) * steps[node.name] / steps.total() for node in nodes}
+    return {node.name: len(nodes) * steps[node.name] / sum(steps.values()) for node in nodes}
 
 
 def sync_interval(run: Run) -> int:

@@ -11,7 +11,7 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.ids import PseudoGradientId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
 from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED
@@ -46,7 +46,7 @@ def trained(run: Run) -> dict[str, int]:
 def test_training_starts_after_version_0_of_every_fragment_is_durable() -> None:
     run = sail([1.0, 1.0, 1.0], P=6)
     for node in run.world.learners.values():
-        node._upload_initial = lambda fragments: None  # type: ignore[method-assign]
+        node._upload_initial = lambda fragments: None
     for fragment in range(5):
         run.world.syncer.initial(fragment, f"{fragment}:0")
     run.go(60.0)
@@ -513,9 +513,9 @@ def test_syncer_refuses_foreign_and_repeated_pseudo_gradients() -> None:
     pseudo_gradient = syncer.arrive("a")
     assert refused(syncer.core, ev.Arrived(pseudo_gradient)) == "duplicate"
     foreign = [
-        ev.PseudoGradient(PseudoGradientId("z", 1, 1), 0, 0, 0, 100, 1, 1, 1),
-        ev.PseudoGradient(PseudoGradientId("a", 1, 1), 5, 0, 0, 100, 1, 1, 1),
-        ev.PseudoGradient(PseudoGradientId("a", 1, 1), -1, 0, 0, 100, 1, 1, 1),
+        PseudoGradient(PseudoGradientId("z", 1, 1), 0, 0, 0, 100, 1, 1, 1),
+        PseudoGradient(PseudoGradientId("a", 1, 1), 5, 0, 0, 100, 1, 1, 1),
+        PseudoGradient(PseudoGradientId("a", 1, 1), -1, 0, 0, 100, 1, 1, 1),
     ]
     for each in foreign:
         assert refused(syncer.core, ev.Arrived(each)) == "foreign"

@@ -7,6 +7,7 @@ pseudo-gradients.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -393,7 +394,7 @@ def test_automatic_tau_follows_the_upload_time() -> None:
 
 @pytest.mark.slow
 def test_versions_are_installed_in_time_while_h_grows() -> None:
-    held = {"P": 12, "H": 24, "first_H": 8, "growing_rounds": 10_000}
+    held: dict[str, Any] = {"P": 12, "H": 24, "first_H": 8, "growing_rounds": 10_000}
     run = sail([1.0] * 4, Link(0.01, bulk_s=0.1), **held)
     run.go(300.0)
     tally = run.syncer.state.tally
@@ -408,7 +409,13 @@ def test_versions_are_installed_in_time_while_h_grows() -> None:
 
 @pytest.mark.slow
 def test_growing_h_is_long_enough_for_slow_transfers() -> None:
-    growing = {"P": 2, "H": 24, "first_H": 4, "growing_rounds": 10_000, "tau": "auto"}
+    growing: dict[str, Any] = {
+        "P": 2,
+        "H": 24,
+        "first_H": 4,
+        "growing_rounds": 10_000,
+        "tau": "auto",
+    }
     run = sail([1.0] * 4, Link(0.01, bulk_s=1.5), receipt="overwrite", **growing)
     run.go(400.0)
     syncer = run.syncer.state
@@ -648,7 +655,7 @@ def test_all_fragments_are_merged_equally_often_over_a_slow_link(bulk_s: float) 
 # ---------------------------------------------------------------- which pseudo-gradients are merged
 
 
-def deliver(syncer: HandSyncer, name: str = "b", defect: str = "", **changes: object) -> list[str]:
+def deliver(syncer: HandSyncer, name: str = "b", defect: str = "", **changes: Any) -> list[str]:
     """A pseudo-gradient arrives. Returns the reason code if it is dropped."""
     pseudo_gradient = replace(syncer.cut(name), **changes)
     syncer(ev.Arrived(pseudo_gradient, defect))

@@ -109,7 +109,9 @@ def test_every_setting_has_a_docstring() -> None:
     from atoll.core import settings
 
     tree = ast.parse(inspect.getsource(settings))
-    (body,) = [n.body for n in tree.body if getattr(n, "name", "") == "ProtocolSettings"]
+    (body,) = [
+        n.body for n in tree.body if isinstance(n, ast.ClassDef) and n.name == "ProtocolSettings"
+    ]
     named = [
         first.target.id
         for first, second in itertools.pairwise(body)

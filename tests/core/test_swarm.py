@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from atoll.core.effects import InstallOrder, Merge
+from atoll.core.events import Merged
 from atoll.core.learner import fragments as learner_fragments
 from atoll.core.learner import ledger
 from atoll.core.reasons import Reason
@@ -118,7 +119,7 @@ def publish_before_durable(patch: pytest.MonkeyPatch) -> None:
     merge = syncer_node.SyncerNode._merge
 
     def hasty(self: syncer_node.SyncerNode, order: Merge) -> None:
-        early = syncer_node.ev.Merged(order.fragment, order.version, "early")
+        early = Merged(order.fragment, order.version, "early")
         self._after(0.0, lambda: self.tell(early))
         merge(self, order)
 

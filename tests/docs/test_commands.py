@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import forked
+from atoll.observe.status import Status
 from atoll.runs.run_folder import free_port
 from atoll.runs.watcher import watcher_at
 from cli.served import LIMIT_S
@@ -129,14 +130,14 @@ class Reader:
     def _key(self, name: str) -> str:
         return next(key for key in self._running if f"--name {name}" in key)
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> Status:
         look = watcher_at(Path(self._run)).poll()
         return look.status if look.answers or look.status.get("phase") == "ended" else {}
 
     def _wait_for_merge_of(self, name: str) -> None:
         self._wait(lambda status: status.get("learners", {}).get(name, {}).get("merged_in", 0) > 0)
 
-    def _wait(self, is_there: Callable[[dict[str, Any]], bool]) -> None:
+    def _wait(self, is_there: Callable[[Status], bool]) -> None:
         until_s = time.monotonic() + LIMIT_S
         while not is_there(self._status()):
             self._check()
@@ -202,7 +203,11 @@ def test_first_run_of_the_readme_works(tmp_path: Path) -> None:
     environment = os.environ | {"PIP_CONSTRAINT": str(ROOT / "constraints.txt"), "PYTHONPATH": ""}
     subprocess.run(["bash", "-ec", first.text], cwd=tmp_path, env=environment, check=True)
 
-    scored = [tmp_path / "env/bin/python", "examples/dates/score.py", "dates-model"]
+    scored: list[str | Path] = [
+        tmp_path / "env/bin/python",
+        "examples/dates/score.py",
+        "dates-model",
+    ]
     printed = subprocess.run(scored, cwd=tmp_path, check=True, capture_output=True, text=True)
     before, after = map(int, re.findall(r"(\d+) of 48", printed.stdout))
     assert before <= 2 and after >= 40

@@ -35,7 +35,14 @@ def test_skypilot_reads_our_task_and_we_know_its_states(tmp_path: Path) -> None:
     engine = sky.Sky("sky://aws", "my_run.1", RunFolder(tmp_path))
     task = engine.task(Part("my_run.1", table, run_id="0123456789abcdef"), str(tmp_path))
     (tmp_path / "task.yaml").write_text(json.dumps(task))
-    command = ["unshare", "--net", SKY / "bin/python", "-c", READ, tmp_path / "task.yaml"]
+    command: list[str | Path] = [
+        "unshare",
+        "--net",
+        SKY / "bin/python",
+        "-c",
+        READ,
+        tmp_path / "task.yaml",
+    ]
     env = {"HOME": str(tmp_path), "PATH": "/usr/bin"}
     found = json.loads(subprocess.check_output(command, env=env))
     cloud, is_spot, recovery, num_nodes = found["resources"]

@@ -16,6 +16,7 @@ import torch
 from safetensors.torch import load_file
 
 import lab as labs
+from atoll.observe.status import Status
 from atoll.protocol.addresses import Address
 from atoll.protocol.invite import read_invite
 from atoll.runs.watcher import fetch_status
@@ -95,7 +96,7 @@ class User:
         self.laptop.write("reef/reef.toml", text)
         return self.atoll("up reef.toml --detach", code)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> Status:
         path = self.laptop.path("/home/u/reef/.atoll/runs/reef/run.invite")
         machine, host = self.syncer()
         invite = read_invite(path)

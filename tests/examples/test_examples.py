@@ -107,7 +107,7 @@ def children_of(pid: int) -> list[int]:
     return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def wait_until(is_so: Callable[[], bool]) -> None:
+def wait_until(is_so: Callable[..., object]) -> None:
     until_s = time.monotonic() + LIMIT_S
     while not is_so():
         assert time.monotonic() < until_s

@@ -6,7 +6,7 @@ import runpy
 import threading
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from torch import nn
@@ -27,7 +27,7 @@ def played(folder: Path, code: str) -> tuple[ScriptLoop | None, list[bool]]:
     names: dict[str, Any] = {
         "step": lambda: loops or loops.append(read_loop()),
         "test": lambda: behind.append(loops[0].is_behind),
-        "loader": DataLoader(range(10), 2),
+        "loader": DataLoader(cast(Any, range(10)), 2),
         "args": SimpleNamespace(epochs=3, start=2),
         "model": nn.Linear(1, 1),
         "schedule": type("Scheduler", (), {"step": lambda _: None})(),

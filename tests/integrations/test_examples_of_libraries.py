@@ -9,6 +9,7 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 import torch
@@ -122,7 +123,7 @@ def test_best_model_is_saved_and_a_run_without_progress_is_stopped(
     (tmp_path / "held-out.txt").write_text(TEXT[:450][::-1])
     with served(run_file(tmp_path, 10**9), folder.root), ExitStack() as stack:
         options = ["--invite", folder.invite, "--model", base, "--name", "ann"]
-        more = ("--text", "input.txt", "--out", "tuned")
+        more: tuple[str, ...] = ("--text", "input.txt", "--out", "tuned")
         learner = Example(tmp_path, "trainer.py", "ann", *options, *more)
         stack.callback(learner.kill)
         options = ["--invite", folder.root, "--model", base]
@@ -180,7 +181,8 @@ def test_adapter_has_the_tensor_names_of_peft(
     base = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2(tmp_path))
     config = peft.LoraConfig(target_modules=["c_attn"], modules_to_save=["lm_head"])
     model = peft.get_peft_model(base, config)
-    files = files_of(torch.compile(model), tensors_of(torch.compile(model)))
+    compiled = cast(torch.nn.Module, torch.compile(model))
+    files = files_of(compiled, tensors_of(compiled))
     model.save_pretrained(tmp_path / "adapter")
     saved = load_file(tmp_path / "adapter/adapter_model.safetensors")
     assert {files.names.get(name, name) for name in tensors_of(model)} == set(saved)
@@ -253,7 +255,7 @@ def test_trainer_shuffles_with_the_learners_seed() -> None:
 
     def order(seed: int) -> list[int]:
         torch.manual_seed(42)
-        loader = torch.utils.data.DataLoader(range(50), shuffle=True)
+        loader = torch.utils.data.DataLoader(cast(Any, range(50)), shuffle=True)
         loader = accelerate.Accelerator(dataloader_config=config).prepare(loader)
         with own_order(loader, seed):
             return [int(item) for item in loader]

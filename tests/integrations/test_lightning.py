@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import torch
@@ -19,7 +19,7 @@ lightning = pytest.importorskip("lightning.pytorch")
 __all__ = ["syncer"]  # a fixture
 
 
-class ByHand(lightning.LightningModule):  # type: ignore[misc,name-defined]
+class ByHand(lightning.LightningModule):  # type: ignore[name-defined]
     """Two optimizers in turn, as in a GAN. `training_step` returns no loss."""
 
     def __init__(self) -> None:
@@ -56,7 +56,9 @@ def fit(module: ByHand, syncer: ScriptedSyncer, folder: Path, *held_out: Any) ->
         callbacks=[callback, lightning.callbacks.LambdaCallback(on_train_epoch_end=stop)],
         logger=False,
     )
-    trainer.fit(module, torch.utils.data.DataLoader(torch.randn(12, 6), batch_size=4), *held_out)
+    trainer.fit(
+        module, torch.utils.data.DataLoader(cast(Any, torch.randn(12, 6)), batch_size=4), *held_out
+    )
     return callback.learner
 
 
@@ -93,7 +95,7 @@ def test_gan_gets_no_new_weights_between_its_two_optimizers(
     assert (learner._counters.step, learner.version) == (3, 3)
 
 
-class Scheduled(lightning.LightningModule):  # type: ignore[misc,name-defined]
+class Scheduled(lightning.LightningModule):  # type: ignore[name-defined]
     """Its rate falls to 0 in three steps. Meanwhile, other sites take the run to 90%."""
 
     def __init__(self, syncer: ScriptedSyncer) -> None:

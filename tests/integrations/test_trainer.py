@@ -34,7 +34,7 @@ class Fitted(nn.Module):
         return {"loss": (self.body(inputs) - labels).square().mean()}
 
 
-class Interrupts(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
+class Interrupts(transformers.TrainerCallback):  # type: ignore[name-defined]
     """Simulates Ctrl-C, or a notebook's stop button, at the third step of the first training.
     Ends the second after five steps.
     """
@@ -90,7 +90,7 @@ def test_model_with_other_labels_is_refused(tmp_path: Path) -> None:
             assert "can't join: eve (label 0" in fetch_status(invite)["degraded"]
 
 
-class Remembers(transformers.TrainerCallback):  # type: ignore[misc,name-defined]
+class Remembers(transformers.TrainerCallback):  # type: ignore[name-defined]
     """Records the parameters after each step, by fragment."""
 
     def __init__(self) -> None:
@@ -149,7 +149,7 @@ def train(syncer: ScriptedSyncer, folder: Path, after_step: Callable[..., None])
     """Take 4 steps of a config with 100. `after_step` comes before Atoll's callback."""
     from atoll.integrations.transformers import AtollCallback
 
-    class Watching(transformers.TrainerCallback):
+    class Watching(transformers.TrainerCallback):  # type: ignore[name-defined]
         def on_step_end(self, args: object, state: Any, control: Any, **more: Any) -> None:
             after_step(state.global_step, more["optimizer"], callback.learner)
             control.should_training_stop = state.global_step == 4

@@ -52,7 +52,14 @@ def test_two_sites_train_with_grpo_and_report_rewards(tmp_path: Path) -> None:
         sites = []
         for name in ("ann", "bob"):
             (tmp_path / name).mkdir()
-            options = ("--invite", folder.invite, "--name", name, "--model", base)
+            options: tuple[str | Path, ...] = (
+                "--invite",
+                folder.invite,
+                "--name",
+                name,
+                "--model",
+                base,
+            )
             sites.append(Example(tmp_path / name, "grpo.py", name, *options))
             stack.callback(sites[-1].kill)
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from atoll.observe.page.history import load_history
+from atoll.observe.status import Status
 from atoll.runs.run_folder import RunFolder, free_port, invite_at
 from atoll.runs.watcher import fetch_status
 from cli.served import command, served
@@ -93,7 +94,7 @@ class Run:
         path.write_text(text)
         return sys.executable, path
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> Status:
         return fetch_status(invite_at(self.folder.root))
 
     def held_out(self, name: str) -> list[float]:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -111,7 +111,8 @@ def test_quiet_command_is_stopped_an_hour_after_the_end(
     clock = Clock(lambda now_s: report.update(is_writing=now_s < quiet_from_s))
     monkeypatch.setattr(keeper, "time", clock)
     part = Part("reef", SiteTable("a"), max_alone_s=1800)
-    assert keeper._await_reason_to_stop(part, SimpleNamespace(poll=poll), report, Path()).code == 2
+    watcher: Any = SimpleNamespace(poll=poll)
+    assert keeper._await_reason_to_stop(part, watcher, report, Path()).code == 2
     assert clock.now_s == pytest.approx(stopped_s, abs=keeper.POLL_S)
 
 
@@ -128,7 +129,9 @@ def test_frozen_command_is_stopped_once_the_run_has_missed_it_for_long(
     part = Part("reef", SiteTable("a"), max_alone_s=1800)
     watcher, told = SimpleNamespace(poll=poll, invite=None), []
     monkeypatch.setattr(keeper, "tell_given_up", lambda _, name: told.append(name))
-    assert keeper._await_reason_to_stop(part, watcher, report, Path()).code == 2 and told == ["a"]
+    assert keeper._await_reason_to_stop(
+        part, cast(Any, watcher), report, Path()
+    ).code == 2 and told == ["a"]
     assert clock.now_s == pytest.approx(3900, abs=keeper.POLL_S)
 
 

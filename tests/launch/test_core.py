@@ -48,7 +48,8 @@ class Up:
         errors = dict.fromkeys(self.silent, "no route")
         why_silent = "" if status else "refused"
         self.silent_s = 0.0 if status else self.silent_s + after_s
-        seen = Answers(self.now_s, status or {}, why_silent, answers, errors, self.silent_s)
+        status = status or {}
+        seen = Answers(self.now_s, status, why_silent, answers, errors, self.silent_s)
         return self.core.handle(seen)
 
 

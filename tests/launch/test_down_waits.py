@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -34,7 +35,7 @@ class LastRound:
 def test_down_waits_while_the_last_round_moves(
     monkeypatch: pytest.MonkeyPatch, trouble: str, waits_s: float
 ) -> None:
-    last_round = LastRound(trouble)
+    last_round: Any = LastRound(trouble)
     monkeypatch.setattr(down, "time", last_round)
     has_ended = down._await_end(last_round, lambda _: False).status["phase"] == ENDED
     assert has_ended == (waits_s != down.END_S)

@@ -101,7 +101,8 @@ def test_model_and_files_come_home_without_the_setup_and_without_the_syncers_dis
     assert_same_model("from-copy", "from-disk")
     keys.rename(boxes / "a/.ssh/authorized_keys")
 
-    shutil.rmtree(*boxes.glob("a/.atoll/reef/syncer/run-*"))
+    (folder,) = boxes.glob("a/.atoll/reef/syncer/run-*")
+    shutil.rmtree(folder)
     assert command(*up) == 2 and "no longer has the run's log" in capsys.readouterr().err
     (copy,) = boxes.glob("b/.atoll/reef/b/learners/b/*.model/0.safetensors")
     copy.rename(boxes / "aside")
@@ -139,7 +140,9 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
     a, b = (engine_at(f"ssh://{name}", "reef", RunFolder(Path("unused"))) for name in "ab")
     with socket.create_server(("127.0.0.1", 0)) as syncer:
         ports = (free_port(), syncer.getsockname()[1])
-        tunnel = replace(a.way_in(ports[1], b), key=(boxes / "key").read_text())
+        way_in = a.way_in(ports[1], b)
+        assert isinstance(way_in, SshTunnel)
+        tunnel = replace(way_in, key=(boxes / "key").read_text())
         with Forward(tunnel_commands(tunnel, ports, boxes)):
             until(lambda: is_open(ports[0]), "the tunnel")
 

@@ -116,7 +116,7 @@ def test_script_with_a_trainer_continues_its_curves(run: Run, is_oldest: bool) -
     accelerate = (sys.executable, "-m", "accelerate.commands.launch", "--num_processes", 1)
     options = "--output_dir out --num_train_epochs 4 --per_device_train_batch_size 2 --use_cpu"
     options += " --learning_rate 0.01 --logging_steps 5 --report_to"
-    words = [OLDEST] if is_oldest else [*accelerate]
+    words: list[object] = [OLDEST] if is_oldest else [*accelerate]
     words += [run.script(TRAINER)[1], *options.split(), "all" if is_oldest else "tensorboard"]
     site = run.site("ann", *words, WANDB_MODE="offline")
     site.crash()

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from atoll.launch import sent_model
 from atoll.launch.engines.here import Here
@@ -138,9 +138,8 @@ def test_run_follows_its_file_and_keeps_a_model_that_was_saved_wrongly(
     in_model = again["learners"]["cat"]["in_model"]
     wait_until(lambda: status()["learners"]["cat"]["in_model"] > in_model)
 
-    save = export.save_file
     with monkeypatch.context() as bad_disk:
-        wrong = lambda tensors, *rest: save({k: v + 1 for k, v in tensors.items()}, *rest)  # noqa: E731
+        wrong = lambda tensors, *rest: save_file({k: v + 1 for k, v in tensors.items()}, *rest)  # noqa: E731
         bad_disk.setattr(export, "save_file", wrong)
         assert command("down", "reef", "--out", "bad") == 1
     assert "4 tensors in bad are damaged" in capsys.readouterr().err

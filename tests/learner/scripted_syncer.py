@@ -214,7 +214,7 @@ class ScriptedSyncer:
             if b"/control " in first:
                 self._control(sock)
             else:
-                _handler(self)(sock, peer, None)  # type: ignore[arg-type]
+                _handler(self)(sock, peer, None)
         except OSError:
             pass
         finally:

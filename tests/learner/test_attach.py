@@ -8,6 +8,7 @@ import pickle
 import threading
 from contextlib import ExitStack
 from dataclasses import replace
+from typing import Any, cast
 
 import pytest
 import torch
@@ -145,7 +146,7 @@ def test_loop_that_never_asks_for_its_accumulation_is_stopped(syncer: ScriptedSy
     syncer.protocol = replace(syncer.protocol, M=2)
     model = Words()
     optimizer = torch.optim.AdamW(model.parameters())
-    joining = {"invite": syncer.invite, "name": "ann", "options": SOON}
+    joining: dict[str, Any] = {"invite": syncer.invite, "name": "ann", "options": SOON}
     learner = atoll.attach(model, optimizer, steps=9, accumulation=12, **joining)
     with pytest.raises(atoll.JoinError, match=r"use learner\.assignment\.accumulation"), learner:
         loop(model, optimizer, 1)
@@ -326,7 +327,9 @@ def test_hooks_of_a_compiled_model_are_kept(syncer: ScriptedSyncer) -> None:
     model.register_forward_hook(shout)
     optimizer = torch.optim.AdamW(model.parameters())
     compiled = torch.compile(model, backend="eager")
-    with atoll.attach(compiled, optimizer, invite=syncer.invite, name="ann", options=SOON):
+    with atoll.attach(
+        cast(nn.Module, compiled), optimizer, invite=syncer.invite, name="ann", options=SOON
+    ):
         assert [*model._forward_hooks.values()] == [shout]
 
 

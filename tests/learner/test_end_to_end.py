@@ -121,7 +121,7 @@ class World:
     def installed(self, name: str) -> dict[tuple[int, int], str]:
         return {(r[0], r[1]): r[2] for r in self.records(name) if isinstance(r, list)}
 
-    def wait(self, what: str, until: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
+    def wait(self, what: str, until: Callable[[], object], limit_s: float = LIMIT_S) -> None:
         deadline_s = time.monotonic() + limit_s
         while not until():
             assert time.monotonic() < deadline_s, f"{what} never came:\n{self.logs()}"
@@ -212,7 +212,7 @@ def test_site_whose_pretrained_model_was_replaced_says_so(
 ) -> None:
     """The first learner forgot to load the pretrained model. New layers differ in any case."""
     new, same, pretrained = (nn.Sequential(nn.LayerNorm(32), nn.Linear(32, 8)) for _ in range(3))
-    nn.init.normal_(pretrained[0].weight)
+    nn.init.normal_(pretrained.get_parameter("0.weight"))
     with serving(tmp_path, settings_of(), new=True) as service:
         invite = invite_to(RUN, (Address("127.0.0.1", service.address.port),), "", SECRET)
         for name, model in {"new": new, "same": same, "pretrained": pretrained}.items():

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pytest
@@ -84,7 +84,7 @@ def joined(syncer: ScriptedSyncer) -> Iterator[tuple[ScriptedSyncer, nn.Module, 
 def train(model: nn.Module, size: float = 0.001) -> None:
     with torch.no_grad():
         for parameter in model.parameters():
-            parameter += size * torch.randn(parameter.shape)
+            parameter.add_(size * torch.randn(parameter.shape))
 
 
 def steps_until(learner: Learner, until: Callable[[], bool], model: nn.Module | None = None) -> int:
@@ -261,7 +261,7 @@ def test_model_with_nan_cannot_be_version_0(
     syncer.on_hello = ask_for_version_0
     model = tiny()
     with torch.no_grad():
-        model[1].weight[2, 3] = torch.nan  # type: ignore[index]
+        model.get_parameter("1.weight")[2, 3] = torch.nan
     with pytest.raises(JoinError, match=r"1\.weight has infinite or NaN values"):
         atoll.join(model, invite=syncer.invite, name="ann", options=SOON)
 
@@ -382,7 +382,7 @@ def test_only_finite_scalar_losses_are_reported(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     syncer, _, learner = joined
-    losses = [2.5, torch.tensor(1.5), torch.tensor(1e30), math.nan, torch.ones(3), None]
+    losses: list[Any] = [2.5, torch.tensor(1.5), torch.tensor(1e30), math.nan, torch.ones(3), None]
 
     def told() -> list[float | None]:
         return [report.figures.get("loss") for report in syncer.reports()]
@@ -404,7 +404,8 @@ def test_own_figures_are_reported_with_the_next_step(
     learner.show(grad_norm=torch.tensor(0.5, requires_grad=True), broken=math.inf)
     learner.step(tokens=10, loss=2.5)
     syncer.wait(lambda: len(told()) == 1)
-    learner.show(**{"rewards/mean": 1, "peak (GiB)": 1, "words": "many", "vector": torch.ones(3)})
+    odd: Any = {"rewards/mean": 1, "peak (GiB)": 1, "words": "many", "vector": torch.ones(3)}
+    learner.show(**odd)
     learner.step(tokens=torch.tensor(10))
     syncer.wait(lambda: len(told()) == 2)
     for _ in range(2):
@@ -809,7 +810,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     _, _, learner = joined
-    connection = learner._processes.driver.link._connection
+    connection = cast(Any, learner._processes.driver.link)._connection
     assert connection is not None
     number = connection.socket.fileno()
     reader, writer = os.pipe()

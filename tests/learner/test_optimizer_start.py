@@ -18,7 +18,8 @@ class Counting(SGD):
     """Keeps a number that belongs to no parameter, like MADGRAD."""
 
     def step(self, closure: Any = None) -> Any:
-        self.state["k"] = self.state.get("k", torch.tensor([0])) + 1
+        state: dict[Any, Any] = self.state
+        state["k"] = state.get("k", torch.tensor([0])) + 1
         return super().step(closure)
 
 

@@ -121,7 +121,8 @@ def test_factor_never_lifts_adam_above_the_ceiling(
 @pytest.mark.parametrize(("limit", "went"), [(2.0, (1.0, 0.5)), (0.2, (0.2, 0.1))])
 def test_late_site_lowers_all_of_its_rates_alike(limit: float, went: tuple[float, float]) -> None:
     weights = [nn.Parameter(torch.zeros(1)) for _ in range(2)]
-    optimizer = SGD([{"params": weights[:1]}, {"params": weights[1:], "lr": 0.5}], 1.0)
+    groups: list[dict[str, Any]] = [{"params": weights[:1]}, {"params": weights[1:], "lr": 0.5}]
+    optimizer = SGD(groups, 1.0)
     ScaledSteps(optimizer, lambda: Scaling(rate_limit=limit)).hook()
     for weight in weights:
         weight.grad = torch.ones(1)

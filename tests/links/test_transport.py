@@ -206,7 +206,7 @@ def test_download_starts_again_if_a_snapshot_replaces_its_files(rig: Rig) -> Non
     name = new.chain.full.name
     new.chain = Chain(msgspec.structs.replace(new.chain.full, name=name.replace("-0001", "-0002")))
     new.files = {key.replace("-0001", "-0002"): body for key, body in new.files.items()}
-    old.get = lambda _: rig.syncer.chains.update({0: new})  # type: ignore[assignment,method-assign]
+    old.get = lambda *_: rig.syncer.chains.update({0: new})
     rig.syncer.chains[0] = old
     assert is_newest(rig, rig.fetch())
 

@@ -5,10 +5,10 @@ model.
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -68,7 +68,7 @@ class Counter:
         expected = torch.full((32, 64), FIRST + STEP * self.num_steps)
 
         def is_exact() -> bool:
-            tensors = from_store(self.invite, os.curdir, blobs).tensors
+            tensors = from_store(self.invite, Path(), blobs).tensors
             return all(torch.equal(tensors[name], expected) for name in self.model.state_dict())
 
         found = {each for weight in self.model.parameters() for each in weight.unique().tolist()}
@@ -88,4 +88,4 @@ def interrupt_merge(number: int, strike: Callable[[MergerPool], None]) -> None:
             strike(pool)
         return merge(pool, order)
 
-    MergerPool.merge = interrupted  # type: ignore[method-assign,assignment]
+    MergerPool.merge = interrupted  # type: ignore[assignment]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+from typing import cast
 
+from atoll.merger.process import MergerProcess
 from merger.counting import interrupt_merge
 from syncer.serve import main
 
 if __name__ == "__main__":
-    interrupt_merge(3, lambda pool: pool.mergers[-1].process.kill())
+    interrupt_merge(3, lambda pool: cast(MergerProcess, pool.mergers[-1]).process.kill())
     sys.exit(main())

@@ -11,6 +11,7 @@ import threading
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import cast
 
 import pytest
 import torch
@@ -158,7 +159,7 @@ def test_pool_is_not_closed_while_another_thread_still_ends_its_mergers(
         FolderBlobs(tmp_path), str(tmp_path), None, "int4", 2, None, False, None, print
     )
     mergers = MergerPool(layout_of(rows=128, tile_numel=256), options)
-    killed, other = (merger.process for merger in mergers.mergers)
+    killed, other = (cast(MergerProcess, merger).process for merger in mergers.mergers)
     killed.kill()
     assert has_begun.wait(LIMIT_S)
     mergers.close()

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import get_args
+from typing import cast, get_args
 
 import pytest
 import torch
 
-from atoll.merger import pool
+from atoll.merger import machine, pool
 from atoll.merger.orders import MergeOrder, UploadId, UploadTerm
 from atoll.merger.pool import MergerPool, PoolOptions
 from atoll.store.folder import FolderBlobs
@@ -37,7 +37,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pool, "num_processes", lambda *_: num_mergers)
         patch.setattr(pool, "MIN_THREADS", num_threads)
-        patch.setattr(pool.machine, "num_cores", lambda: 1)
+        patch.setattr(machine, "num_cores", lambda: 1)
         patch.setattr(pool, "MergerProcess", lambda own, *_: pool._Inside(own, options))
         mergers = MergerPool(LAYOUT, options)
 
@@ -45,7 +45,7 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
         values = torch.randn(LAYOUT.numel, generator=dice) / (1 if into else 100)
         files, id = files_of(TILES, "fp32" if into else "int4", values), UploadId(number, 0, into)
         for tile, body in zip(TILES, files, strict=True):
-            owner = mergers.mergers[tile.owner(num_mergers)].merger
+            owner = cast(pool._Inside, mergers.mergers[tile.owner(num_mergers)]).merger
             owner.keep(id, tile.number, as_uint8(body), is_protected=False)
         checked = mergers.check(id, tuple(map(tile_digest, files)), ())
         assert not checked.missing
@@ -65,8 +65,8 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
                 chain, mergers.merge(MergeOrder(0, name, chain, parts, MergeSettings(rule)))
             )
         full = mergers.fold(0, chain, version_name(0, 3, 1, 0, ALL))
-    found += [(e.digest, e.tiles, e.squares, e.checksum) for e in (*chain.needed, full)]
-    return [*found, copy_of(blobs.get, TILES, chain).values.tolist()]
+    files = [(e.digest, e.tiles, e.squares, e.checksum) for e in (*chain.needed, full)]
+    return [*found, *files, copy_of(blobs.get, TILES, chain).values.tolist()]
 
 
 @pytest.mark.slow

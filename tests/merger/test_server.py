@@ -5,12 +5,13 @@ from __future__ import annotations
 import socket
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from select import select
+from typing import Any
 
 import pytest
 import torch
@@ -227,7 +228,11 @@ def test_tls_hello_may_arrive_in_pieces(tmp_path: Path) -> None:
                 for piece in (hello[:1], hello[1:4], hello[4:middle], hello[middle:]):
                     plain.sendall(piece)
                     time.sleep(0.05)
-                steps = [tls.do_handshake, partial(tls.write, HEALTH), tls.read]
+                steps: list[Callable[[], Any]] = [
+                    tls.do_handshake,
+                    partial(tls.write, HEALTH),
+                    tls.read,
+                ]
                 while steps:
                     try:
                         answer = steps[0]()

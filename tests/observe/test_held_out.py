@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from atoll.observe.held_out import HeldOutWatch
 
 
@@ -9,7 +11,7 @@ def test_each_site_is_compared_with_its_own_best_and_the_words_stay() -> None:
     watch = HeldOutWatch()
 
     def warnings(**losses: float) -> list[str]:
-        learners = {name: {"figures": {"eval_loss": loss}} for name, loss in losses.items()}
+        learners: Any = {name: {"figures": {"eval_loss": loss}} for name, loss in losses.items()}
         return watch.warnings({"learners": learners})
 
     assert warnings(a=2.0, b=9.0) == warnings(a=1.0, b=8.0) == warnings(a=1.2, b=9.0) == []

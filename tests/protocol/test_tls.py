@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 from cryptography import x509
@@ -85,7 +86,7 @@ def test_a_certificate_cannot_sign_others(tmp_path: Path) -> None:
     number, begin, end = leaf.serial_number, leaf.not_valid_before_utc, leaf.not_valid_after_utc
     who = (signer.subject, leaf.subject, leaf.public_key(), number, begin, end)
     builder = x509.CertificateBuilder(*who).add_extension(names, critical=False)
-    signed = builder.sign(signer_key, hashes.SHA256())
+    signed = builder.sign(cast(Any, signer_key), hashes.SHA256())
     chain = signed.public_bytes(serialization.Encoding.PEM).decode() + made.certificate_pem
     server = server_of(tmp_path, Credentials(chain, other.key_pem))
     with pytest.raises(ssl.SSLCertVerificationError):

@@ -29,6 +29,7 @@ from atoll.demo.file import parse_demo
 from atoll.launch.up import Launch
 from atoll.launch.wanted import Wanted
 from atoll.node.part import Part
+from atoll.observe.status import Status
 from atoll.observe.tape.verify import verify
 from atoll.protocol.addresses import Address
 from atoll.protocol.invite import read_invite, text_of
@@ -63,7 +64,7 @@ class Story:
             )
 
     @property
-    def status(self) -> dict[str, Any]:
+    def status(self) -> Status:
         return self.launch.progress.status
 
     def versions(self) -> list[int]:

@@ -153,7 +153,7 @@ class Machines:
         subprocess.run([*enter, "sh", "-ec", code], check=True, env={"PATH": PATH})
 
     def _start(self, *command: str) -> subprocess.Popen[str]:
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         process = self._stack.enter_context(subprocess.Popen(command, **pipes, env={"PATH": PATH}))
         assert process.stdout.readline() == "booted\n"
         return process
@@ -187,7 +187,7 @@ def _install(packages: tuple[str, ...], folder: Path) -> None:
             due += [re.match(r"[\w.-]+", line)[0] for line in needs]
             for name in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
                 if not os.path.lexists(target / name):
-                    (target / name).symlink_to(package.locate_file(name))
+                    (target / name).symlink_to(str(package.locate_file(name)))
 
 
 def _wheels() -> Path:
@@ -199,7 +199,15 @@ def _wheels() -> Path:
         fcntl.flock(done, fcntl.LOCK_EX)
         done.seek(0)
         if str(names) not in done.read():
-            download = ["pip", "download", "-qd", folder, "-c", ROOT / "constraints.txt", *names]
+            download: list[str | Path] = [
+                "pip",
+                "download",
+                "-qd",
+                folder,
+                "-c",
+                ROOT / "constraints.txt",
+                *names,
+            ]
             subprocess.run([sys.executable, "-m", *download], check=True, capture_output=True)
             done.write(str(names))
     return folder

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 from unittest.mock import patch
 
 import tomli_w
@@ -166,7 +166,9 @@ class Rig:
         self._finish("export", folder, "--out", str(self.home / "export"))
 
     def _run_file(self) -> str:
-        launch = {"secrets": [name for name in os.environ if name.startswith("AWS_")]}
+        launch: dict[str, Any] = {
+            "secrets": [name for name in os.environ if name.startswith("AWS_")]
+        }
         launch |= {"at": self._at} if self._at else {}
         if self.scenario.over_ssh:
             launch["setup"] = f"export PATH={self._programs}:$PATH"
@@ -255,7 +257,7 @@ class Rig:
             found += [(int(file.name), Install(**json.loads(line))) for line in whole_lines]
         return found
 
-    def wait(self, what: str, is_there: Callable[[], object]) -> None:
+    def wait(self, what: str, is_there: Callable[..., object]) -> None:
         until_s = time.monotonic() + LIMIT_S
         while True:
             codes = [process.poll() for process in self._running]

@@ -16,9 +16,11 @@ NAMES = ("Ada", "Ben", "Cleo", "Dan", "Eve", "Finn", "Gus", "Hana", "Ivo", "Jo",
 
 
 class Task(Protocol):
-    least_score: float
-    """What a trained model has to reach. Well above that of the untrained model, and of a model
-    that has only learned from one site's own data."""
+    @property
+    def least_score(self) -> float:
+        """What a trained model has to reach. Well above that of the untrained model, and of a model
+        that has only learned from one site's own data.
+        """
 
     def write_data(self, folder: Path) -> None:
         """Put the training data into the user's working folder."""
@@ -72,7 +74,7 @@ class Blobs:
         if self.in_lightning:
             from lightning_module import Module
 
-            model = Module()
+            model: torch.nn.Module = Module()
         else:
             model = Classifier(self.has_adapters)
         rows, classes = examples(2000, "all", seed=99)

@@ -62,7 +62,7 @@ def test_seed_decides_the_run_and_neither_scoring_nor_the_callers_model_does() -
     model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 2))
     task, before = replace(SHORT, model=model, data=list(TASK.data)), weights_of(model)
     task = replace(task, score=lambda model: torch.rand(1))
-    options = ({"num_scores": 1}, {"num_scores": 9}, {"seed": 1})
+    options: tuple[dict[str, Any], ...] = ({"num_scores": 1}, {"num_scores": 9}, {"seed": 1})
     one, same, other = (weights_of(atoll.simulate(task, 2, **each).model) for each in options)
     assert one.equal(same) and not one.equal(other) and weights_of(model).equal(before)
 

@@ -56,7 +56,14 @@ def _built() -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)  # several tests may begin at once
         if not built.exists():
             home, unfinished = torch.locate_file("torch"), BUILD / "unfinished.so"
-            command = ["g++", "-std=c++20", "-O1", "-shared", "-fPIC", HERE / "card.cpp"]
+            command: list[str | Path] = [
+                "g++",
+                "-std=c++20",
+                "-O1",
+                "-shared",
+                "-fPIC",
+                HERE / "card.cpp",
+            ]
             command += [f"-isystem{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"]
             subprocess.run([*command, "-lc10", "-ltorch_cpu", "-o", unfinished], check=True)
             unfinished.rename(built)

@@ -302,7 +302,9 @@ STARTERS = {
 def background_work(tree: ast.AST) -> Iterator[Complaint]:
     """Threads and tasks are started through `atoll.threads`, so that none of them dies quietly."""
     for node in ast.walk(tree):
-        used = [node.func] if isinstance(node, ast.Call) else getattr(node, "bases", [])
+        if not isinstance(node, ast.Call | ast.ClassDef):
+            continue
+        used = [node.func] if isinstance(node, ast.Call) else node.bases
         for name in map(_last_name, used):
             if name in STARTERS:
                 yield Complaint(node.lineno, f"use atoll.threads.{STARTERS[name]}, not {name}")
@@ -328,13 +330,14 @@ def deleting(tree: ast.AST) -> Iterator[Complaint]:
 def private_names(tree: ast.Module, public: Collection[str]) -> Iterator[Complaint]:
     """Uses of Atoll other than `atoll.NAME`, with one of these public names."""
     for node in ast.walk(tree):
-        names = []
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             names = [f"{node.module}.{alias.name}" for alias in node.names]
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
             names = [f"{node.value.id}.{node.attr}"]
+        else:
+            continue
         for name in names:
             if name.startswith("atoll.") and name.removeprefix("atoll.") not in public:
                 yield Complaint(node.lineno, f"{name} isn't public: add it to atoll/__init__.py")

@@ -70,7 +70,7 @@ def layout_of(P: int = 2, rows: int = 8, tile_numel: int = TILE_NUMEL) -> Layout
 def settings_of(
     M: int = 1, P: int = 2, budget_tokens: int = 10**9, **service: Any
 ) -> SyncerSettings:
-    times = {"beat_s": 0.5, "silence_s": 5.0, "first_round_s": 2.0}
+    times: dict[str, Any] = {"beat_s": 0.5, "silence_s": 5.0, "first_round_s": 2.0}
     protocol = ProtocolSettings(M=M, P=P, H=max(2, P), K=M, receipt="keep", **times)
     run = RunSettings(RUN, PENDING_LAYOUT, budget_tokens, max_away_s=5.0, rate_factor=1.0)
     outer = OuterSettings(lr=0.7, momentum=0.9, ramp_merges=0)
@@ -98,7 +98,7 @@ def serving(root: Path, settings: SyncerSettings, **options: Any) -> Iterator[Sy
         service.stop()
 
 
-def until(wanted: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
+def until(wanted: Callable[..., Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
     end_s = time.monotonic() + deadline_s
     while time.monotonic() < end_s:
         found = wanted()
@@ -418,7 +418,7 @@ class Client:
     def download(
         self, fragment: int, base: published.Published | None = None
     ) -> published.Published:
-        chain = self.chain(fragment, base and base.version)
+        chain = self.chain(fragment, base.version if base else None)
         return copy_of(self.http.get, self.layout.tiles[fragment], chain, base)
 
     def model(self) -> list[tuple[int, str, list[float]]]:

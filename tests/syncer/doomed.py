@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 from atoll.store import folder
 from atoll.store.disk import Disk
@@ -39,6 +40,6 @@ def has_merge(entry: Path) -> bool:
 
 
 if __name__ == "__main__":
-    folder.Disk = KillingDisk  # type: ignore[misc]
+    patch.object(folder, "Disk", KillingDisk).start()
     paths = ["--root", sys.argv[1], "--settings", sys.argv[2], "--secret-file", sys.argv[3]]
     sys.exit(main([*paths, *sys.argv[6:]]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import cast
 
 from aiohttp import web
 
@@ -24,7 +25,7 @@ async def closed_tls_transport(folder: Path) -> asyncio.Transport:
         _, writer = await asyncio.open_connection(*address, ssl=client_tls)
         writer.close()
         await writer.wait_closed()
-    return writer.transport
+    return cast(asyncio.Transport, writer.transport)
 
 
 def test_link_can_be_given_up_after_its_connection_was_closed_twice(tmp_path: Path) -> None:

@@ -53,7 +53,9 @@ def test_loop_that_ends_before_version_0_is_saved_has_every_step_merged_once(
     counter.train_until(lambda: counter.num_steps == 5, "steps")
     assert service.driver.phase == INITIAL
     with counter.learner.merged():
-        assert torch.all(counter.model[0].weight > FIRST), "evaluations see its training"
+        assert torch.all(counter.model.get_parameter("0.weight") > FIRST), (
+            "evaluations see its training"
+        )
     # The second fragment is only read after this, so it has to come from the shard.
     threading.Timer(0.3, may_save.set).start()
     counter.learner.close(limit_s)

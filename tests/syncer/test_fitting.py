@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.core.ids import USUAL
+from atoll.core.ids import USUAL, Coding
 from atoll.core.sync_interval import SyncInterval
 from atoll.runs.parameters import from_store, from_syncer
 from atoll.store.log.entries import NewVersion
@@ -79,7 +79,8 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
     monkeypatch.setattr("atoll.core.syncer.weights.MANY_ROUNDS", 1 << 30)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
-        for up, down in ((USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)):
+        codings: list[tuple[Coding, Coding]] = [(USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)]
+        for up, down in codings:
             interval = SyncInterval(down_coding=down, up_codings={"a": up})
             counter.train(8)
         counter.finish(blobs)

@@ -16,7 +16,7 @@ LEARNER = {"state": "live", "step": 50, "tokens": 5000, "step_s": 0.5}
 LEARNER |= {"incarnation": 1, "in_model": 0}
 
 
-def status(merges: int, merged: int, live: int = 0, **other: Any) -> dict[str, Any]:
+def status(merges: int, merged: int, live: int = 0, **other: Any) -> Any:
     """The status of a run with two learners, 100 tokens per step and two steps per second."""
     learner = LEARNER
     tally = {"merges": merges, "learners_merged": merges, "learners_live": live or merges}
@@ -163,7 +163,7 @@ def test_run_without_steps_is_not_late() -> None:
 
 def test_known_reasons_are_reported_at_once() -> None:
     health = Health(PROTOCOL)
-    full = {"waiting": "disk full", "trouble": "disk full"}
+    full: dict[str, Any] = {"waiting": "disk full", "trouble": "disk full"}
     for phase in ("training", "finishing"):
         assert health.judge(0.0, status(1, 1, phase=phase, **full))["state"] == "stopped"
     assert health.judge(0.0, status(1, 1, waiting="1 of 2 are live"))["state"] == "stopped"

@@ -10,7 +10,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 
 from atoll.demo.chaos.orders import DISK_FULL
-from atoll.store.folder import FolderBlobs
+from atoll.store.interface import Blobs
 from atoll.store.log import Fenced
 from atoll.store.log.entries import Stopped
 from atoll.store.log.reader import blobs_of, read_run
@@ -71,7 +71,7 @@ def test_user_error_has_exit_code_2_and_the_fix(tmp_path: Path) -> None:
         assert "atoll init" in process.errors()
 
 
-def is_taken_over(blobs: FolderBlobs) -> bool:
+def is_taken_over(blobs: Blobs) -> bool:
     try:
         take_over(blobs, read_run(blobs))
     except Fenced:

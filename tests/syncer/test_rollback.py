@@ -55,7 +55,8 @@ def merger_of(port: int) -> Merger:
 @pytest.mark.parametrize("budget", ["budget_tokens", "budget_steps"])
 def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: str) -> None:
     settings = settings_of(snapshot_every_merges=2, keep_snapshots=1000)
-    run = replace(settings.run, **{"budget_tokens": 0, budget: 1000})
+    budgets: dict[str, Any] = {"budget_tokens": 0, budget: 1000}
+    run = replace(settings.run, **budgets)
     settings = replace(settings, run=run)
     with serving(tmp_path, settings, new=True) as service:
         client = begun(service.address.port)
@@ -113,7 +114,7 @@ def test_rollback_stops_a_running_syncer(tmp_path: Path, monkeypatch: pytest.Mon
 
     def read_slowly(*run: Any) -> Any:
         with suppress(TimeoutError, CancelledError, StoreError):  # the syncer writes meanwhile
-            service.driver.context.log.write([Revoked("x", 1)], list).result(2.0)
+            service.driver.context.log.write([Revoked("x", 1)], lambda: None).result(2.0)
         return stored_model(*run)
 
     monkeypatch.setattr(rollback, "stored_model", read_slowly)

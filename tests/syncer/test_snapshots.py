@@ -32,6 +32,7 @@ from atoll.store.log.reader import blobs_of, read_run
 from atoll.store.log.rollback import roll_back
 from atoll.store.log.snapshots import read_snapshot
 from atoll.store.log.versions import stored_model
+from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.snapshots import GIVEN_UP
@@ -153,15 +154,16 @@ class Site:
         except RunNotFound:
             return 0
         names = blobs.names("snap") if with_snapshots else []
-        for each in [found, *(read_snapshot(blobs, name) for name in names)] if found else []:
-            for fragment, chain in each.chains.items():
+        snapshots = (read_snapshot(blobs, name).chains for name in names)
+        for chains in [found.chains, *snapshots] if found else []:
+            for fragment, chain in chains.items():
                 assert all(blobs.get(file) for stored in chain.needed for file in stored.files)
                 values = copy_of(blobs.get, LAYOUT.tiles[fragment], chain).values
                 assert digest_of(values) == self.seen[fragment, chain.version]
         return sum(chain.version for chain in found.chains.values()) if found else 0
 
 
-def is_idle(driver: object) -> bool:
+def is_idle(driver: SyncerDriver) -> bool:
     return not driver.snapshots._under_way
 
 
@@ -191,12 +193,12 @@ def test_kill_after_any_disk_operation_loses_nothing_and_files_do_not_pile_up(
     roll_back(blobs_of(tmp_path, RUN, site.disk), kept[-1].entry)
     with site.served():
         site.until_folded()
-    blobs, versions = MemoryBlobs(), [0]
+    blobs, totals = MemoryBlobs(), [0]
     for name, body in site.disk.changes:
         blobs.delete([name]) if body is None else blobs.create(name, body)
         if body is None or name.startswith(("log", "snap")):  # other new files aren't used yet
-            versions.append(site.check(blobs))
-    assert versions == sorted(versions) and versions[-1] == sum(site.merger.versions.values())
+            totals.append(site.check(blobs))
+    assert totals == sorted(totals) and totals[-1] == sum(site.merger.versions.values())
 
 
 @pytest.mark.parametrize("frozen_at", ["spare", "snap"])

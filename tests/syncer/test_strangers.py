@@ -11,6 +11,7 @@ import time
 from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -85,9 +86,9 @@ def test_strangers_leave_enough_descriptors_for_the_run(
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40, 40))
     new = accept.Connections()
-    held = [host for _ in range(20) for host in "abcd" if new.has_room(object(), host)]
+    held = [host for _ in range(20) for host in "abcd" if new.has_room(Mock(), host)]
     assert len(held) == 20 and held.count("d") == 5
-    assert new.has_room(object(), "a site's")
+    assert new.has_room(Mock(), "a site's")
 
 
 @pytest.fixture
@@ -99,11 +100,11 @@ def connections(monkeypatch: pytest.MonkeyPatch) -> accept.Connections:
 
 def flood(connections: accept.Connections, hosts: list[str]) -> int:
     """Open 300 connections from one address after the other. Returns how many were accepted."""
-    return sum(connections.has_room(object(), host) for host in hosts for _ in range(300))
+    return sum(connections.has_room(Mock(), host) for host in hosts for _ in range(300))
 
 
 def show_pass(connections: accept.Connections, host: str) -> None:
-    protocol = object()
+    protocol = Mock()
     assert connections.has_room(protocol, host)
     connections.admit(protocol)
 
@@ -125,7 +126,7 @@ def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections
 @pytest.mark.slow
 def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
-    assert connections.has_room(object(), "site"), "it first checks that the port is open"
+    assert connections.has_room(Mock(), "site"), "it first checks that the port is open"
     show_pass(connections, "site")
     assert flood(connections, ["site"]) > accept.FEW_NEW
     assert flood(connections, ["another stranger"]) == accept.MIN_NEW_PER_STRANGER
@@ -162,7 +163,7 @@ def test_connection_during_the_stop_is_closed() -> None:
     async def stop_at_once() -> None:
         connections = accept.Connections()
         listener = accept.listen("127.0.0.1", 0)
-        connections.open(listener, None, web.Server(lambda _: None), print)  # type: ignore[arg-type,return-value]
+        connections.open(listener, None, web.Server(lambda _: None), print)
         with socket.create_connection(listener.getsockname()) as client:
             connections._accept()  # as the loop does just before it closes
             await connections.close()
@@ -175,7 +176,7 @@ def test_one_turn_of_the_loop_takes_many_waiting_connections() -> None:
     async def one_turn() -> None:
         connections = accept.Connections()
         listener = accept.listen("127.0.0.1", 0)
-        connections.open(listener, None, web.Server(lambda _: None), print)  # type: ignore[arg-type,return-value]
+        connections.open(listener, None, web.Server(lambda _: None), print)
         with ExitStack() as stack:
             for _ in range(10):
                 stack.enter_context(socket.create_connection(listener.getsockname()))

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Layout, TensorSpec
+from atoll.tensors.pieces import Kind
 from atoll.tensors.settings import CODECS, Codec
 from atoll.tensors.tiles import tiles_of
 from averaged import averaged
@@ -106,7 +107,11 @@ def radial(vectors: list[Tensor], shares: list[float]) -> Tensor:
 
 @pytest.mark.parametrize("tile_numel", [256, 1024, 1 << 22])
 def test_rda_follows_the_paper_for_each_tensor_and_averages_embeddings(tile_numel: int) -> None:
-    shapes = {"matrix": (40, 33), "vector": (700,), "embedding": (30, 20)}
+    shapes: dict[Kind, tuple[int, ...]] = {
+        "matrix": (40, 33),
+        "vector": (700,),
+        "embedding": (30, 20),
+    }
     specs = [TensorSpec(kind, shape, kind) for kind, shape in shapes.items()]
     specs += [TensorSpec("few", (3, 4), "embedding"), TensorSpec("bias", (5,), "vector")]
     (fragment,) = Layout.from_specs(specs, 1).fragments

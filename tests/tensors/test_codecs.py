@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors.codecs import (
-    BLOCK_NUMEL,
     LARGEST_CODE,
     decode,
     decode_range,
@@ -18,7 +17,7 @@ from atoll.tensors.codecs import (
     split,
 )
 from atoll.tensors.settings import CODECS, Codec
-from atoll.tensors.sizes import encoded_bytes
+from atoll.tensors.sizes import BLOCK_NUMEL, encoded_bytes
 
 TINY = torch.finfo(torch.float32).tiny
 LARGE = 2.0**126

@@ -9,7 +9,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+from torch._C._distributed_c10d import HashStore
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from atoll.tensors import Layout, first_difference
@@ -167,7 +169,7 @@ def test_compiled_model_has_the_same_layout() -> None:
 
 @pytest.mark.slow
 def test_model_with_wrapped_parts_has_the_same_layout() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
         parts = [DistributedDataParallel(each) for each in (seeded(), torch.compile(seeded()))]
     finally:
@@ -287,7 +289,7 @@ def test_quantized_frozen_tensors_are_only_compared_by_name() -> None:
     assert first_difference(mine, run) is not None
     assert mine.beside(run) == run and run.beside(mine) == mine
     with torch.no_grad():
-        other.norm.weight += 1
+        other.norm.weight.add_(1)
     for theirs in (run, mine):
         difference = first_difference(Layout.from_module(other, 1).beside(theirs), theirs)
         assert difference is not None and "frozen tensor norm.weight" in difference
@@ -313,7 +315,7 @@ def test_a_head_that_peft_replaced_is_not_compared() -> None:
 
 
 def test_shards_at_the_same_offset_are_not_tied() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
     try:
         mesh = init_device_mesh("cpu", (1,))
         model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(3)))

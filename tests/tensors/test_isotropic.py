@@ -172,7 +172,7 @@ def test_mean_is_used_if_the_directions_cannot_be_found(
     """Which values cause that depends on the processor. A guest can search for some."""
 
     def fail(_: Tensor) -> None:
-        raise torch.linalg.LinAlgError("failed to converge")
+        raise torch.linalg.LinAlgError("failed to converge")  # type: ignore[attr-defined]
 
     values = 1e-3 * torch.randn(100)
     monkeypatch.setattr(torch.linalg, "eigh", fail)

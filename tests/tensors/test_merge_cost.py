@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import torch
 
@@ -20,7 +21,7 @@ def test_work_of_rda_grows_only_linearly_with_the_number_of_tensors() -> None:
         )
         lines = []
 
-        def note(*_: object) -> object:
+        def note(*_: object) -> Any:
             lines.append(None)
             return note
 

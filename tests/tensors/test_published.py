@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
+from typing import cast
 
 import msgspec
 import pytest
 import torch
 from torch import Tensor
 
+from atoll.store.interface import Blobs
 from atoll.store.log import TileDamaged
 from atoll.store.log.chain import ALL, Chain, tile_name, version_name
 from atoll.store.log.values import Arrivals, CopyDiffers, Download, TileReader, write_full
@@ -51,7 +53,9 @@ class History(Versions):
 
     def fold(self) -> None:
         name = version_name(0, self.chain.version, 1, 0, ALL)
-        saved = write_full(self, name, TILES, lambda tile: packed(tile, self.published.values))
+        saved = write_full(
+            cast(Blobs, self), name, TILES, lambda tile: packed(tile, self.published.values)
+        )
         self.chain = self.chain.folded(saved.stored(name, 1, self.chain.newest))
 
     def read(

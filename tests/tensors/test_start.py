@@ -99,14 +99,14 @@ def test_adapter_without_norms_is_known_by_its_frozen_tensors() -> None:
     model = trained(transformer())
     model.requires_grad_(False)
     low_rank = nn.Sequential(nn.Linear(8, 2, bias=False), nn.Linear(2, 8, bias=False))
-    nn.init.zeros_(low_rank[1].weight)  # LoRA begins with B = 0
+    nn.init.zeros_(low_rank.get_parameter("1.weight"))  # LoRA begins with B = 0
     assert told(nn.ModuleList([model, low_rank]), 1) == "adapter"
 
 
 def test_model_without_any_sign_gets_settings_that_are_safe_for_both() -> None:
     policy = nn.Sequential(nn.Linear(4, 128), nn.ReLU(), nn.Linear(128, 2))
     assert told(policy) == "unknown"
-    nn.init.zeros_(policy[2].bias)  # as in a new head on a pretrained body
+    nn.init.zeros_(policy.get_parameter("2.bias"))  # as in a new head on a pretrained body
     assert told(policy) == "unknown"
 
 

@@ -10,6 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from atoll.tensors import Layout, TensorSpec
+from atoll.tensors.pieces import Kind
 from atoll.tensors.settings import CODECS, Codec
 from atoll.tensors.tile_files import TileFile, checksum, packed
 from atoll.tensors.tiles import ALIGN
@@ -23,7 +24,7 @@ tensors = st.tuples(shapes, st.sampled_from(["usual", "embedding", "buffer"]))
 def layout_of(given: list[tuple[tuple[int, ...], str]], P: int, tile_numel: int) -> Layout:
     specs = []
     for number, (shape, use) in enumerate(given):
-        kind = "vector" if len(shape) < 2 else "embedding" if use == "embedding" else "matrix"
+        kind: Kind = "vector" if len(shape) < 2 else "embedding" if use == "embedding" else "matrix"
         specs.append(TensorSpec(f"t{number}", shape, kind, use == "buffer"))
     specs.sort(key=lambda spec: spec.is_buffer)
     P = min(P, sum(spec.num_rows for spec in specs))

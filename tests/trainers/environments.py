@@ -33,7 +33,7 @@ class Environment:
     def version_of(self, package: str) -> str | None:
         name = re.escape(package.partition("[")[0])
         found = re.search(rf"^{name}==(\S+)", self.pins, re.MULTILINE)
-        return found and found[1]
+        return found[1] if found else None
 
 
 def installed(row: Row, is_newest: bool) -> Environment:
@@ -75,7 +75,7 @@ def _links() -> Path:
     """A link in the environment itself would be dangerous: an installer writes through it."""
     torch = metadata.distribution("torch")
     names = {file.parts[0] for file in torch.files or ()} - {".."}
-    targets = [Path(torch.locate_file(name)) for name in names]
+    targets = [Path(str(torch.locate_file(name))) for name in names]
     folder = BUILD / "links"
     folder.mkdir(exist_ok=True)
     for target in (*targets, *HERE.glob("inside/*.py"), HERE.parent / "soft_gpu"):

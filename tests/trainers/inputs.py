@@ -50,7 +50,8 @@ def make(folder: Path) -> None:
 
 
 def _sources_of(package: str) -> Iterator[str]:
-    for path in sorted(Path(metadata.distribution(package).locate_file(package)).rglob("*.py")):
+    folder = Path(str(metadata.distribution(package).locate_file(package)))
+    for path in sorted(folder.rglob("*.py")):
         if "tests" not in path.parts[-3:]:
             yield path.read_text(encoding="utf-8")
 

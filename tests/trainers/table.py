@@ -65,7 +65,7 @@ def _versions(player: Player) -> str:
         own = environment.version_of(row.packages[0])
     else:
         folder = (player.scripts / row.script).parent
-        asked = ["git", "-C", folder, "rev-parse", "--short=7", "HEAD"]
+        asked = ["git", "-C", str(folder), "rev-parse", "--short=7", "HEAD"]
         own = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.strip()
     others = [
         f"{name} {version}" for name in LIBRARIES if (version := environment.version_of(name))

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 ADDRESS = "WARM_PYTHON"
@@ -32,7 +33,7 @@ def server(*modules: str) -> Iterator[dict[str, str]]:
         return
     address = f"{secrets.token_hex(8)}{sys.prefix[-60:]}"  # another Python mustn't use it
     command = [sys.executable, "-u", str(HERE / "server.py"), address, *modules]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     # In a session of its own, so that after Ctrl-C the tests' processes can still end in order.
     with subprocess.Popen(command, **pipes, start_new_session=True) as process:
         assert process.stdout.readline() == "listening\n"

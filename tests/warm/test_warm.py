@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,7 +19,7 @@ WAITS = "import sys; print('ready', flush=True); sys.stdin.read()"
 
 
 def start(code: str, environment: Mapping[str, str] = os.environ) -> subprocess.Popen[str]:
-    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     command = [sys.executable, "-c", code, "a word"]
     return subprocess.Popen(command, env=environment, cwd=Path(__file__).parent, text=True, **pipes)
 

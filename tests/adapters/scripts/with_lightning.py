@@ -1,6 +1,7 @@
 """Lightning. The options make the cases in the other tests."""
 
 import argparse
+from typing import Any
 
 import lightning
 import reef
@@ -50,6 +51,7 @@ trainer = lightning.Trainer(
 )
 rows = reef.Stream() if asked.stream else reef.ROWS[: reef.NUM_ROWS // asked.epochs]
 reef.start_together()
-loaders = DataLoader(rows, reef.BATCH_SIZE, not asked.stream), DataLoader([0])
+held_out: Any = [0]
+loaders = DataLoader(rows, reef.BATCH_SIZE, not asked.stream), DataLoader(held_out)
 trainer.fit(module, *loaders, ckpt_path=asked.resume)
 reef.save(module.state_dict())

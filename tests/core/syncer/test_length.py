@@ -56,9 +56,9 @@ class Run:
 
     def join(self, name: str, job: Job | None) -> News:
         self.crash(name)
-        plan = job and Plan.of(job, self.core.settings.M)
+        plan = Plan.of(job, self.core.settings.M) if job else None
         self.tell(Standing(name, f"p{len(self.records)}", "l", 1, plan=plan))
-        return self.news.get(name)  # type: ignore[return-value]
+        return self.news.get(name)
 
     def crash(self, name: str) -> None:
         if member := self.core.state.roster.members.get(name):

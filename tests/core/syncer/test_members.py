@@ -42,7 +42,7 @@ from pair import (
 
 NEVER = float("inf")
 PROTOCOL = ProtocolSettings(M=3, P=4, H=8)
-DATA = {"dataset_items": 100, "lease_items": 10}
+DATA: dict[str, Any] = {"dataset_items": 100, "lease_items": 10}
 
 
 def empty(**run: Any) -> HandSyncer:
@@ -126,6 +126,7 @@ def test_new_process_replaces_a_lost_one() -> None:
     new = syncer.join("a", "p2")
     assert new > old
     refusal, close, welcome = [e for e in syncer.out if isinstance(e, fx.Send | fx.Close)][-3:]
+    assert isinstance(refusal, fx.Send) and isinstance(close, fx.Close)
     assert (refusal.message.process, refusal.message.refused) == ("p1", "replaced")
     assert close.process == "p1"
     assert lives_in([welcome]) == {("a", "p2"): new}

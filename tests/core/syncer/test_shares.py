@@ -15,10 +15,11 @@ from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings, SettingsError
+from atoll.core.syncer.status import CoreStatus
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
-NON_IID = {"data": "non-iid"}
+NON_IID: dict[str, Any] = {"data": "non-iid"}
 STEPS = {"budget_tokens": 0, "budget_steps": 600}
 
 
@@ -68,7 +69,7 @@ def started(*step_times_s: float, M: int = 0, **run: Any) -> tuple[Run, Loops]:
     return found, loops
 
 
-def ended(run: Run) -> dict[str, Any]:
+def ended(run: Run) -> CoreStatus:
     run.until(lambda: run.syncer.state.phase == "ended", 5000)
     return run.syncer.status()
 

@@ -50,7 +50,8 @@ def test_merge_is_scaled_by_its_share_of_the_weight() -> None:
 
 def timed(*arrivals_s: float, **settings: Any) -> Round:
     """A new round of sites with steps of a second, whose answers take this long to arrive."""
-    syncer = HandSyncer(*"abcd"[: len(arrivals_s)], **({"H": 24, "tau": "auto"} | settings))
+    settings = {"H": 24, "tau": "auto", **settings}
+    syncer = HandSyncer(*"abcd"[: len(arrivals_s)], **settings)
     syncer.steps(1)
     state = syncer.core.state
     state.merge_s, state.quorum_wait_s = 1.5, 2.0

@@ -89,7 +89,7 @@ def test_fault_that_still_waits_at_the_end_is_skipped(
     assert injector.struck == [] and injector.left_out == [kill]
 
 
-def status(merges: int, incarnation: int, step: int, *merged: str) -> dict[str, Any]:
+def status(merges: int, incarnation: int, step: int, *merged: str) -> Any:
     """The status of a run with two fragments."""
     fragments = [{"version": merges // 2}, {"version": merges - merges // 2}]
     members = {"site-0": {"incarnation": incarnation, "step": step, "merged_in": 0}}

@@ -52,7 +52,7 @@ def test_stdlib_parts_are_disjoint_and_reproducible() -> None:
     assert isinstance(again.train, Windows)
     assert np.array_equal(first.train.tokens, again.train.tokens)
     assert not documents_of(first.train) & documents_of(first.held_out)
-    total = len(first.train.tokens) + len(first.held_out.tokens)  # type: ignore[attr-defined]
+    total = len(first.train.tokens) + len(first.held_out.tokens)
     assert 900_000 < total <= 1_000_000
     version = ".".join(map(str, sys.version_info[:3]))
     assert f"Python {version}" in first.train.description

@@ -120,7 +120,7 @@ class OwnIterator(DataLoader[Any]):
     """As in torchdata, and so in torchtune: it never calls `DataLoader.__iter__`."""
 
     def __iter__(self) -> Any:
-        return data.dataloader._SingleProcessDataLoaderIter(self)  # type: ignore[no-untyped-call]
+        return data.dataloader._SingleProcessDataLoaderIter(self)
 
 
 def seeded(seed: int) -> torch.Generator:

@@ -63,7 +63,7 @@ class Lender(ScriptedSyncer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.on_hello = lambda syncer, life=1: greet(syncer, life, lease_items=self.lease_items)
+        self.on_hello = lambda syncer, *life: greet(syncer, *life, lease_items=self.lease_items)
         model = tiny(1)
         self.begin_with(Layout.from_module(model, SETTINGS.P), tensors_of(model))
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain, count, islice
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import torch
@@ -288,7 +288,7 @@ def test_user_can_name_the_training_loader_by_its_size() -> None:
     both = zip(loader_of(batch_size=8), loader_of(rows=range(30), batch_size=8), strict=False)
     next(both)
     named = training_draws(num_rows=30)
-    assert named is not None and len(named.loader.dataset) == 30
+    assert named is not None and len(cast(Sized, named.loader.dataset)) == 30
     with pytest.raises(LookupError, match="have 403 and 30 rows"):
         training_draws(num_rows=31)
 

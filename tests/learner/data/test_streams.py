@@ -73,7 +73,11 @@ def test_added_site_gets_rows_that_no_other_reads() -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_workers_say_how_far_they_have_read() -> None:
-    options = {"stream": endless(), "num_workers": 2, "multiprocessing_context": "fork"}
+    options: dict[str, Any] = {
+        "stream": endless(),
+        "num_workers": 2,
+        "multiprocessing_context": "fork",
+    }
     seat, loader = seated(0, 2, **options)
     before = list(islice(loader, 50))
     assert 100 <= seat.row <= 112

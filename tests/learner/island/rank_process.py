@@ -32,6 +32,7 @@ import atoll
 from atoll.learner import Learner, SiteOptions
 from atoll.learner.island.ranks import Ranks
 from atoll.learner.island.shard import ModelShard
+from atoll.learner.island.together import Together
 from atoll.learner.scaled_steps import ScaledSteps
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
@@ -44,10 +45,12 @@ def spread(model: nn.Module, how: str) -> tuple[nn.Module, dist.ProcessGroup | N
     if how in ("ddp", "streams"):
         return nn.parallel.DistributedDataParallel(model), None, rank
     if how == "fsdp":
-        return fully_shard(model, mesh=init_device_mesh("cpu", (size,))), None, rank
+        fully_shard(model, mesh=init_device_mesh("cpu", (size,)))
+        return model, None, rank
     if how == "hsdp":
         mesh = init_device_mesh("cpu", (2, size // 2), mesh_dim_names=("replica", "shard"))
-        return fully_shard(model, mesh=mesh), None, rank
+        fully_shard(model, mesh=mesh)
+        return model, None, rank
     mesh = init_device_mesh("cpu", (size // 2, 2), mesh_dim_names=("data", "tensor"))
     plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
     parallelize_module(model, mesh["tensor"], plan)
@@ -91,7 +94,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO)
     dist.init_process_group("gloo")
     torch.manual_seed(1)
-    model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
+    model: nn.Module = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
     model, peers, data_rank = spread(model, how)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     options = SiteOptions(same_data=peers, leave_on=(signal.SIGTERM,), checkpoint=record.parent)
@@ -131,7 +134,12 @@ def main() -> None:
             if not is_on:
                 break
             time.sleep(0.01)  # the step time
-    told = {"rank": dist.get_rank(), "steps": steps, "progress": learner.progress}
+    assert isinstance(learner._processes, Together)
+    told: dict[str, object] = {
+        "rank": dist.get_rank(),
+        "steps": steps,
+        "progress": learner.progress,
+    }
     told |= {"tokens": learner._processes.tokens, "version": learner.version}
     told |= {"warms_up": warm_up.called, "remainders": sorted(remainders)}
     replica = torch.cat([whole(each).detach().reshape(-1) for each in model.parameters()])

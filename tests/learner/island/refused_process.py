@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -63,11 +64,12 @@ def fsdp1(is_first: bool) -> Refused:
 def optimizer_from_before(is_first: bool) -> Refused:
     model = model_of()
     optimizer = adam(model)
-    return fully_shard(model), optimizer, "ann"
+    return cast(nn.Module, fully_shard(model)), optimizer, "ann"
 
 
 def optimizer_of_another(is_first: bool) -> Refused:
-    return fully_shard(model_of()), adam(fully_shard(model_of())), "ann"
+    one, other = (cast(nn.Module, fully_shard(model_of())) for _ in range(2))
+    return one, adam(other), "ann"
 
 
 def no_invite(is_first: bool) -> Refused:

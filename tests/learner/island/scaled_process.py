@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 import atoll
 
@@ -40,7 +41,7 @@ def main() -> None:
     if how == "fsdp":
         from torch.distributed.fsdp import fully_shard
 
-        fully_shard(model, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = own = torch.optim.AdamW(model.parameters(), RATE, weight_decay=0)
     scaler = torch.amp.GradScaler("cpu")
     if how.startswith("zero"):

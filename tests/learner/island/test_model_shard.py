@@ -110,9 +110,9 @@ class Island:
             cut = [portion_of(accepted[p.tile.number], p) for p in portions if accepted]
             each.prepare(0, own, cut, 0.5, accepted is not None, out)
             total += each.advance(0, own)
-        for each, values in out.items():
-            adds = accepted is not None and not each.span.piece.is_buffer
-            self.model[each.name].view(-1).index_put_((self.positions(each),), values, adds)
+        for part, values in out.items():
+            adds = accepted is not None and not part.span.piece.is_buffer
+            self.model[part.name].view(-1).index_put_((self.positions(part),), values, adds)
         return total % 2**32
 
 

@@ -35,7 +35,7 @@ def history_of(directory: Path, num_islands: int, seconds: int) -> Past:
     return history.past
 
 
-def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
+def statuses(num_islands: int, seconds: int) -> Iterator[Any]:
     """A status per second. Every tenth learner is lost once, and comes back as a new life."""
     dice = random.Random(num_islands)
     names = [f"island-{number}" for number in range(num_islands)]
@@ -44,7 +44,7 @@ def statuses(num_islands: int, seconds: int) -> Iterator[dict[str, Any]]:
     tokens = dict.fromkeys(names, 0)
     merged = trained = merges = learners_merged = learners_live = 0
     for second in range(seconds):
-        learners = {}
+        learners: dict[str, dict[str, Any]] = {}
         for name in names:
             gone_s = second - lost.get(name, math.inf)
             is_away, is_new = 0 <= gone_s < seconds / 20, gone_s >= seconds / 20

@@ -21,7 +21,7 @@ class Recording:
         self.root = root
         self.writers: dict[str, tuple[Core, TapeWriter]] = {}
         self._handle = world.handle
-        world.handle = self.handle  # type: ignore[method-assign]
+        world.handle = self.handle
         self.writer(world.syncer.name, world.syncer.core)
 
     def handle(self, party: str, core: Core, event: object) -> list[fx.Effect]:

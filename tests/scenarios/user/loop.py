@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,15 +20,17 @@ parser.add_argument("--adapters", action="store_true")
 args = parser.parse_args()
 
 rank = int(os.environ.get("RANK", "0"))
-model = trained = Classifier(args.adapters)
+model = Classifier(args.adapters)
+trained: Any = model
 if args.parallel:
     dist.init_process_group("gloo")
 if args.parallel == "ddp":
     trained = torch.nn.parallel.DistributedDataParallel(model)
 if args.parallel == "fsdp2":
+    from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
-    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh)
 optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 2e-3)

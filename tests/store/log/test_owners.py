@@ -144,12 +144,12 @@ def test_entry_is_retried_after_the_store_was_unreachable() -> None:
             raise StoreError("no answer")
         return made
 
-    store.create = fails  # type: ignore[method-assign,assignment]
+    store.create = fails  # type: ignore[assignment]
     with pytest.raises(StoreError, match="no answer"):
         writer.append([Decided(1, "number", ())])
     failures.append(False)
     writer.append([Decided(1, "number", ())])
-    store.create = create  # type: ignore[method-assign]
+    store.create = create
     assert facts_of(read_run(store)) == [1]
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -140,7 +141,7 @@ Start = Callable[..., Run]
 def start() -> Iterator[Start]:
     runs, num_threads = list[Run](), torch.get_num_threads()
 
-    def started(*args: object, **options: object) -> Run:
+    def started(*args: Any, **options: Any) -> Run:
         runs.append(Run(*args, **options))
         return runs[-1]
 
