@@ -34,8 +34,7 @@ IN_STORE = (
     r"doc/(status|history|model-files|run-file|placement)/[0-9]{12}",
     r"f/[0-9]+/[0-9]{8}-[0-9]+-[0-9]+\.(step|all)\.(spare|folded|rounded)?[0-9]+",
     r"(in|to)/[^/]+/[A-Za-z0-9_-]*\.[0-9a-f]+\.[0-9]{8,12}",
-    # Until Atoll 0.5, pseudo-gradients were uploaded as "contributions".
-    r"up/[^/]+/[A-Za-z0-9_-]*\.(pseudo-gradients|contributions|initial)-[^/]+\.[0-9]{4,}",
+    r"up/[^/]+/[A-Za-z0-9_-]*\.(pseudo-gradients|initial)-[^/]+\.[0-9]{4,}",
     r"probe/[0-9a-f]{16}",
     r"\.new/[0-9a-f]{8}-[0-9]+",
 )
@@ -47,7 +46,7 @@ _OF_LEARNERS = (
 )
 IN_PART = (
     _with_drafts(r"start\.sh|part\.json|secrets\.sh|work\.tgz"),
-    r"(stamp|ended|lock|pid|state\.json|begun|set-up|copies|copied|copy-notes)",
+    r"(stamp|ended|lock|pid|state\.json|begun|set-up|copies|copy-notes)",
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
@@ -147,10 +146,6 @@ stats() {  # mode-size-time name
 declare -A copied
 if [ -e copies ]; then
     while IFS= read -rd '' row; do copied[${row#* }]=${row%% *}; done <copies
-elif [ -s copied ]; then  # Atoll 0.4 listed digests
-    while IFS= read -rd '' row; do copied[${row#* }]=${row%% *}; done < <(
-        cd work && LC_ALL=C sha256sum -c ../copied 2>/dev/null |
-            sed -n 's|^\(.*\): OK$|./\1|p' | tr '\n' '\0' | stats)
 fi
 """
 UNPACK_WORK = rf"""{_STATS}

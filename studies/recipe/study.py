@@ -36,7 +36,7 @@ import torch
 from torch import Tensor
 
 import atoll
-from atoll.tensors.isotropic import lifted
+from atoll.tensors.lifting import lifted
 from common import SEEDS, Runs, figures_of
 from own_data.tasks import Problem
 from recipe.cases import GROUPS, Case

@@ -19,6 +19,7 @@ STATUS: Any = {
     "registered": 3,
     "live": 2,
     "trained": 250_000,
+    "share_merged": 0.96,
     "merged": 240_000,
     "budget": 10**6,
     "repeated_items": 1200,

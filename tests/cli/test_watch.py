@@ -41,6 +41,7 @@ STATUS: Any = {
     "busy": 0,
     "away": 1,
     "trained": 250_000,
+    "share_merged": 0.96,
     "merged": 240_000,
     "budget": 1_000_000,
     "data_pass": 1,

@@ -83,7 +83,7 @@ def test_epoch_is_as_long_as_the_data_with_any_batch() -> None:
 
 
 def test_run_that_has_counted_steps_goes_on_doing_so() -> None:
-    """Atoll 0.4 didn't know a step's rows, and its log has amounts in steps."""
+    """The first site didn't know a step's rows, so the log has amounts in steps."""
     syncer = HandSyncer(run={"budget_tokens": 0}, M=2)
     syncer.hello("a", "old", plan=Plan.of(Job(steps=300)))
     syncer.crash()

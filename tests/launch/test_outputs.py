@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import sys
-from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -182,18 +181,6 @@ def test_links_and_odd_names_follow_their_edits(engine: Engine) -> None:
         prepare(engine, "a", setup="")
         assert str((work / "link").readlink()) == (work / odd).read_text() == target
     assert not down(engine, "a") and not list(Path.home().iterdir())
-
-
-def test_copy_that_version_0_4_has_made_is_still_updated(engine: Engine) -> None:
-    train(engine, "a", {"result": "1"})
-    part = Path.home() / ".atoll/reef/a"
-    for name in ("copies", "begun"):
-        (part / name).unlink()
-    (part / "copied").write_text(f"{sha256(b'train()').hexdigest()}  train.py\n")
-    Path("train.py").write_text("edited")
-    prepare(engine, "a", setup="")
-    assert (part / "work/train.py").read_text() == "edited"
-    assert not down(engine, "a") and texts_in(Path("reef-output/a")) == {"result": "1"}
 
 
 def test_result_that_looks_like_a_file_at_home_comes_home_all_the_same(engine: Engine) -> None:

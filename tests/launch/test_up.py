@@ -194,7 +194,7 @@ def test_strangers_files_survive_in_every_folder_of_a_run(store: tuple[str, ...]
     up = ("up", "--name", "reef", "--dir", "runs/reef", "--steps", 20, "--site", "here")
     assert command(*up, *store, "--", "python", "train.py") == 0
     planted = plant_strangers(Path("runs")) | plant_strangers(Path("shared"))
-    assert command("down", "reef") == 0
+    assert command("down", "runs/reef") == 0
     assert files_in(Path("runs")) | files_in(Path("shared")) == planted
     assert "here joined run" in Path("reef-output/here.log").read_text()
     page = Path("reef-output/page.html").read_text()
@@ -314,22 +314,21 @@ def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFi
 
 
 def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors() -> None:
-    assert (
-        command("init", "runs/reef", "--steps", 10**6, "--address", f"127.0.0.1:{free_port()}") == 0
-    )
+    root = Path(".atoll/runs/reef")
+    assert command("init", root, "--steps", 10**6, "--address", f"127.0.0.1:{free_port()}") == 0
     assert command("up", "--name", "reef", "--site", "here", "--", "python", "train.py") == 2
-    with Path("runs/reef/reef.toml").open("a") as file:
+    with (root / "reef.toml").open("a") as file:
         file.write('[[site]]\nname = "ann"\non = "here"\ncommand = "python train.py"\n')
     assert command("up", "reef", "--detach") == 0
-    assert sorted(path.name for path in Path("runs").rglob("*.toml")) == ["reef.toml", "run.toml"]
+    assert sorted(path.name for path in root.parent.rglob("*.toml")) == ["reef.toml", "run.toml"]
 
     def lives() -> tuple[int, int]:
-        now = fetch_status(invite_at(Path("runs/reef")))
+        now = fetch_status(invite_at(root))
         ann = now.get("learners", {}).get("ann")
         return (now["epoch"], ann["incarnation"]) if ann and ann["merged_in"] else (0, 0)
 
     wait_until(lambda: lives() == (1, 1))
-    kill_processes(b"part.json", Path("runs/reef"))
+    kill_processes(b"part.json", root)
     wait_until(lambda: lives() == (2, 2))
     assert command("down", "reef") == 0
     assert command("up", "reef", "--continue", "--detach") == 0, "its file has come home"

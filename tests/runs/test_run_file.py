@@ -73,10 +73,3 @@ def test_written_toml_reads_back_equal(tmp_path: Path) -> None:
 def test_setting_in_the_wrong_table_is_pointed_to_the_right_one() -> None:
     with pytest.raises(SettingsError, match=r"service.H belongs in \[protocol\]"):
         parse({"run": {"run": "reef", "budget_steps": 1}, "service": {"H": 48}})
-
-
-def test_setting_of_an_older_version_is_ignored_with_a_warning(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    settings = parse({"run": {"run": "reef"}, "protocol": {"receipt": "overwrite"}})
-    assert settings.protocol.receipt == "keep" and "is ignored" in caplog.text

@@ -1,6 +1,7 @@
-"""Upgrades since 0.3.0 don't end a run: new versions read its files.
+"""A version reads the runs of the previous minor version, and refuses older runs unchanged.
 
-For each release, `kept/` has a small run, its run file, and its export.
+`kept/` has a small run of each release that is still read, with its run file and its export. Of
+the newest release that is refused, it has what a command reads before it refuses.
 If a version has to break compatibility, raise FORMAT or PROTOCOL, and say so in the changelog. A
 new release adds its folder:
 
@@ -9,12 +10,13 @@ new release adds its folder:
 
 from __future__ import annotations
 
+import base64
+import json
 import shutil
 import socket
 import sys
 import tempfile
 import tomllib
-from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -23,46 +25,49 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.cli.summary import summary
-from atoll.core.events import RecordRecovered
-from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.length import EDITS
-from atoll.core.syncer.state import Fragment, new_state
 from atoll.learner.run_terms import terms_from
 from atoll.observe.page.history import load_history
-from atoll.observe.status import Status, load_status
+from atoll.observe.status import load_status
 from atoll.protocol.addresses import Address
 from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
 from atoll.protocol.invite import invite_to, write_invite
-from atoll.protocol.old_names import OLD_NAMES, with_todays_names
-from atoll.protocol.records import pack
+from atoll.protocol.private import write_private
 from atoll.runs.run_file import parse, read_run_file, write_resolved
-from atoll.runs.run_folder import free_port
+from atoll.runs.run_folder import RunFolder, free_port
 from atoll.runs.template import run_file_text
 from atoll.runs.watcher import Poll
 from atoll.store.log import OtherVersion
-from atoll.store.log.entries import seal
+from atoll.store.log.entries import entry_name, seal
 from atoll.store.log.reader import blobs_of, read_run
 from atoll.store.log.versions import stored_model
-from atoll.syncer.recovery import state_in, without_schedules
-from atoll.syncer.settings import settings_from
-from atoll.tensors.settings import MergeSettings, Merging, OuterSettings
 from cli.served import command
-from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of, tables_of
+from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of
 from tiled import copy_of
 
 KEPT = Path(__file__).with_name("kept")
-VERSIONS = sorted(each.name for each in KEPT.iterdir()) if KEPT.exists() else []
+REFUSED = "0.5.0"
+VERSIONS = sorted(each.name for each in KEPT.iterdir() if each.name != REFUSED)
+EXPORT_IT = "export the run with Atoll 0.6"
 SETTINGS = settings_of(snapshot_every_merges=4)
 
 
-def export(version: str, home: Path) -> Path:
-    """Make a run's folder of a kept run, and export it. Returns the file with the weights."""
+def folder_of(version: str, home: Path) -> Path:
+    """Make a run's folder of a kept run."""
     folder = home / RUN
     shutil.copytree(KEPT / version / "state", folder / "state" / RUN)
     shutil.copy(KEPT / version / "run.toml", folder)
     no_syncer = Address("127.0.0.1", free_port())
     write_invite(folder / "run.invite", invite_to(RUN, (no_syncer,), "", SECRET))
+    return folder
+
+
+def contents(folder: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
+
+
+def export(version: str, home: Path) -> Path:
+    """Export a kept run. Returns the file with the weights."""
+    folder = folder_of(version, home)
     assert command("export", folder, "--out", home / "model") == 0
     return home / "model" / "model.safetensors"
 
@@ -95,58 +100,66 @@ def test_run_of_an_older_version_continues(tmp_path: Path, version: str) -> None
         client.leave()
 
 
+@pytest.mark.parametrize("is_continued", [False, True])
 @pytest.mark.parametrize(
-    ("version", "skipped_rounds", "ramp_merges", "constant"),
+    "words",
     [
-        (5, 0, 10, OuterSettings(2.4, 0.8, 10)),
-        (50, 0, 10, OuterSettings(2.4, 0.8)),
-        (5, 45, 10, OuterSettings(1.2, 0.8)),
-        (160, 0, 10, OuterSettings(1.5, 0.8)),
-        (999, 0, 0, OuterSettings(1.0, 0.8)),
+        "syncer FOLDER",
+        "up FOLDER",
+        "export FOLDER --out model",
+        "export FOLDER --list",
+        "watch FOLDER --once",
+        "rollback FOLDER --to 21",
+        "move FOLDER elsewhere",
+        "down FOLDER",
+        "down FOLDER --discard",
+        "down FOLDER --only-stop",
     ],
 )
-def test_schedules_of_0_4_become_their_current_values(
-    version: int, skipped_rounds: int, ramp_merges: int, constant: OuterSettings
+def test_commands_refuse_a_run_of_0_5_and_change_nothing(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    words: str,
+    is_continued: bool,
 ) -> None:
-    old = MergeSettings("isotropic", OuterSettings(2.4, 0.8, ramp_merges, steady_merges=100))
-    fragment = Fragment(0, version=version, skipped_rounds=skipped_rounds)
-    merging = without_schedules(Merging(old, "why"), fragment)
-    assert merging == Merging(replace(old, outer=constant), "why", is_new=ramp_merges > 0)
+    """If 0.6 has continued the run, only the first entry may be left in the old format."""
+    monkeypatch.chdir(tmp_path)
+    folder = RunFolder(folder_of("0.6.0" if is_continued else REFUSED, tmp_path))
+    site = '[[site]]\nname = "a"\non = "here"\ncommand = "true"\n' if "up" in words else ""
+    folder.run_file.write_text(folder.resolved.read_text() + site)
+    folder.secret.parent.mkdir()
+    write_private(folder.secret, SECRET.reveal().encode())
+    shutil.copy(KEPT / REFUSED / "state" / entry_name(1), folder.state / RUN / entry_name(1))
+    if not is_continued:
+        folder.invite.write_text(json.dumps(json.loads(folder.invite.read_text()) | {"format": 13}))
+    before = contents(tmp_path)
+    assert command(*words.replace("FOLDER", RUN).split()) != 0
+    assert EXPORT_IT in " ".join(capsys.readouterr().err.split())
+    assert contents(tmp_path) == before
 
 
-def test_snapshot_of_0_5_keeps_its_length_and_its_sites_configs() -> None:
-    """The kept runs have a budget, and so no plans."""
-    run = RunSettings("r", "l")
-    plain = msgspec.msgpack.decode(pack(new_state(ProtocolSettings(), run))[1])
-    del plain["length"]
-    plan = {"steps": 600, "epochs": 3.0, "rows": 800, "step_size": 4, "division": 2}
-    plain["plans"] = {name: plan | {"data": name} for name in "ab"}
-    plain |= {"planned_steps": 4800, "step_size": 4, "config_step_size": 8, "extra": 80}
-    plain |= {"sites": {"a": {}, "b": {}}, "processes": {"a": "1", "b": "2"}}
-    state = state_in(msgspec.msgpack.encode(plain))
-    assert state.length.in_config_steps(state.length.total(run), run) == 610
-    state.length.follow("b", state.sites["b"].plan, EDITS, "auto", now_s=0.0)
-    assert state.length.planned == 4800, "different data still adds up"
-
-
-def test_run_of_0_4_keeps_its_rule_and_a_constant_outer_step(tmp_path: Path) -> None:
-    """Its run file has only the rule. The outer settings were that version's defaults."""
-    old = SETTINGS.with_table("merge", rule="isotropic", outer=OuterSettings(2.4, 0.8, 1, 2))
-    now = settings_from(tables_of(old) | {"outer": {}})
-    with serving(tmp_path, old, new=True) as service:
-        merger = Merger(begun(service.address.port))
-        for _ in range(6):
-            merger.round()
-        merger.client.leave()
-    for _ in range(2):
-        with serving(tmp_path, now) as service:
-            client = Client(service.address.port)
-            client.hello()
-            assert '"isotropic", outer lr 1.6 and momentum 0.8' in client.http.status()["merging"]
-            merger = Merger(client, versions=merger.versions)
-            for _ in range(2):
-                merger.round()
-            client.leave()
+@pytest.mark.parametrize("trace", ["format", "first entry", "isotropic", "as_in_0_5"])
+def test_syncer_refuses_any_trace_of_0_5_before_it_writes(tmp_path: Path, trace: str) -> None:
+    """The last two are in a run that 0.6 has continued, and that has lost its first entry."""
+    store = tmp_path / RUN
+    shutil.copytree(KEPT / (REFUSED if trace == "format" else "0.6.0") / "state", store)
+    (store / entry_name(1)).unlink()
+    newest = max((store / "snap").iterdir())
+    snapshot = json.loads(newest.read_text().splitlines()[1])
+    if trace == "first entry":
+        shutil.copy(KEPT / REFUSED / "state" / entry_name(1), store / entry_name(1))
+    elif trace == "isotropic":
+        snapshot["merging"]["settings"]["rule"] = trace
+        newest.write_bytes(seal(snapshot)[1])
+    elif trace == "as_in_0_5":
+        state = msgspec.msgpack.decode(base64.b64decode(snapshot["core"]))
+        state["length"]["data"] = trace
+        newest.write_bytes(seal(snapshot | {"core": msgspec.msgpack.encode(state)})[1])
+    before = contents(tmp_path)
+    with pytest.raises(OtherVersion, match=EXPORT_IT), serving(tmp_path, SETTINGS):
+        pass
+    assert contents(tmp_path) == before
 
 
 @pytest.mark.parametrize("file", ["log/000000000001", "snap/000000000001"])
@@ -165,30 +178,12 @@ def test_run_file_of_an_older_version_can_be_read(version: str) -> None:
     assert read_run_file(KEPT / version / "run.toml").name == RUN
 
 
-@pytest.mark.parametrize(("old", "new"), [("alike", "iid"), ("unlike", "non-iid")])
-def test_settings_keep_their_old_names(old: str, new: str) -> None:
-    assert parse({"run": {"run": "r", "data": old}}).run.data == new
-
-
-def test_log_of_0_5_still_says_that_the_data_is_not_iid() -> None:
-    core = SyncerCore(ProtocolSettings(), RunSettings("r", "l"), 1)
-    core.handle(0.0, RecordRecovered(1, "unlike", (("why", "a sign"), ("extra", "0"))))
-    assert core.status()["by_shares"]
-
-
-def test_fields_of_0_5_get_their_new_names_but_sites_keep_theirs() -> None:
-    old = {"period": 204, "pace": "why", "learners": {"period": {"pace_s": 2.0}}}
-    new = {"sync_interval": 204, "sync_interval_why": "why", "learners": {"period": {"step_s": 2}}}
-    assert with_todays_names(old, Status) == new
-
-
 @pytest.mark.parametrize("version", VERSIONS)
 def test_last_status_of_an_older_version_can_be_shown(tmp_path: Path, version: str) -> None:
     shutil.copytree(KEPT / version / "state", tmp_path / RUN)
     blobs = blobs_of(tmp_path, RUN)
     for status in (load_status(blobs), load_history(blobs).status):
         assert summary(Poll(status, "no syncer"), RUN)["state"] == "unknown"
-        assert not {*OLD_NAMES.values()} & {*status}
 
 
 def test_learner_ignores_a_new_setting() -> None:

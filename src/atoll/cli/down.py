@@ -92,6 +92,7 @@ def launched_run(
         raise SettingsError(f"there is no file {run}: pass the run's file or name") from None
     if folder.invite.exists() and invite_at(folder.invite).run != name:
         raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
+    folder.check_version()
     # A cluster's syncer may be on its login node.
     hosts = [engine_at(place, name, folder).syncer_on for place in known]
     known += [on for on in hosts if on != HERE]

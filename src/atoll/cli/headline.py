@@ -84,8 +84,7 @@ def summary_lines(status: Status, best: str = "") -> list[str]:
 
 def share_merged(status: Status) -> str:
     """The share of the trained tokens that was merged. The rest was late, overwritten or lost."""
-    older = min(1.0, status["merged"] / max(1, status["trained"]))  # a status of Atoll 0.5
-    return f"{status.get('share_merged', older):.0%}"
+    return f"{status['share_merged']:.0%}"
 
 
 def data_seen(status: Status) -> list[str]:

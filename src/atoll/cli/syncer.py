@@ -61,6 +61,7 @@ def syncer(
     log_to_stderr("info")
     if run_file.is_dir():
         run_file = _file_in(RunFolder(run_file))
+    RunFolder(directory or run_file.parent).check_version()  # first: old settings may be invalid
     run = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
     new = not folder.resolved.exists()

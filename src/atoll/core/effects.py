@@ -70,7 +70,7 @@ class Merge:
     new version. `terms` are sorted by learner; version 0 has none. `merged_tokens` and
     `spent` (budget used, in the budget's unit) are running totals over all merges of this fragment.
     There are `leads` if work counts by shares (see `shares.counted`). `coding` is for the new
-    version. Only Atoll 0.4 wrote `skipped_rounds`.
+    version.
     """
 
     fragment: int
@@ -82,7 +82,6 @@ class Merge:
     spent: int = 0
     leads: tuple[tuple[str, float], ...] = ()
     coding: Coding = USUAL
-    skipped_rounds: float = 0.0
 
     @property
     def is_rollback(self) -> bool:

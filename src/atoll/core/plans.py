@@ -43,34 +43,11 @@ class Plan:
     @classmethod
     def from_record(cls, record: Mapping[str, str]) -> Plan | None:
         """Read what `to_record` wrote, if anything."""
-        if "plan_steps" in record:
-            return plan_of_0_5({key.removeprefix("plan_"): text for key, text in record.items()})
         if "plan" not in record:
             return None
         plain = json.loads(record["plan"])
         job = Job(**plain["job"] | {"data": Data(**plain["job"]["data"])})
         return cls(job, Assignment(**plain["assignment"]), Remarks(**plain["remarks"]))
-
-
-def plan_of_0_5(old: Mapping[str, object]) -> Plan:
-    """Until Atoll 0.5, a plan was one flat table. This keeps what a run's length depends on."""
-
-    def number(key: str, default: int = 0) -> float:
-        return float(str(old.get(key, default)))
-
-    division, step_size = int(number("division", 1)), int(number("step_size"))
-    steps, epochs = int(number("steps")), number("epochs")
-    ends_itself = str(old.get("ends_itself")) == "True"
-    job = Job(
-        Data(step_size, num_rows=int(number("rows")), digest=str(old.get("data", ""))),
-        accumulation=division,
-        steps=0 if epochs else steps // division,
-        epochs=epochs,
-        ends_itself=ends_itself,
-        learning_rate=number("learning_rate"),
-        clipping=number("clipping"),
-    )
-    return Plan(job, Assignment(1, division, step_size, steps, ends_itself=ends_itself))
 
 
 def difference(jobs: Mapping[str, Job]) -> str:

@@ -58,5 +58,5 @@ class Account(msgspec.Struct, frozen=True):
 
 
 def account_in(status: Mapping[str, Any]) -> Account:
-    """The account in a status. That of Atoll 0.5 has none."""
+    """The account in a status; empty if the status has none."""
     return msgspec.convert(status.get("account", {}), Account)

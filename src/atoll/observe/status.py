@@ -14,7 +14,6 @@ from typing import Any, TypedDict, cast
 import msgspec
 
 from atoll.core.syncer.status import CoreStatus
-from atoll.protocol.old_names import with_todays_names
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
 
@@ -115,6 +114,6 @@ def load_status(blobs: Blobs) -> Status:
     """The last saved status; empty if there is none, or it can't be read."""
     try:
         body = documents.load(blobs, documents.STATUS)
-        return with_todays_names(cast(Status, msgspec.json.decode(body, type=dict)), Status)
+        return cast(Status, msgspec.json.decode(body, type=dict))
     except msgspec.DecodeError:
         return {}

@@ -16,8 +16,10 @@ FORMAT = 14
 """The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an
 older Atoll could no longer read them.
 """
-OLDEST_FORMAT = 13
-"""That of Atoll 0.3 to 0.5. See `old_names.py`."""
+OLDEST_FORMAT = 14
+"""The format of the previous minor version, whose runs this version still reads."""
+EXPORTED_BY = {13: "0.6", 14: "0.6"}
+"""For each earlier format, the newest version of Atoll that can export all of its runs."""
 
 PROTOCOL_HEADER = "Atoll-Protocol"
 """In every request: the client's protocol version."""
@@ -105,14 +107,20 @@ class Formatted(msgspec.Struct):
     format: int
 
 
-def other_format(file_format: int, oldest: int = OLDEST_FORMAT) -> str:
-    """Why a file with this format is refused, and what to do; empty if it is accepted."""
-    if oldest <= file_format <= FORMAT:
+def other_format(file_format: int) -> str:
+    """Why a run's file with this format is refused, and what to do; empty if it is accepted."""
+    if OLDEST_FORMAT <= file_format <= FORMAT:
         return ""
-    return (
-        f"was written by another version of Atoll (format {file_format}; this version uses "
-        f"{FORMAT}): continue with that version, or start a new run in another folder"
-    )
+    fix = "continue with that version"
+    if file_format in EXPORTED_BY:
+        fix = f"export the run with Atoll {EXPORTED_BY[file_format]}"
+    return f"{written_by_other(file_format)}: {fix}, or start a new run in another folder"
+
+
+def written_by_other(file_format: int) -> str:
+    """Says that a file has another format than this version writes."""
+    formats = f"format {file_format}; this version uses {FORMAT}"
+    return f"was written by another version of Atoll ({formats})"
 
 
 def check_protocol(header: str | None) -> None:

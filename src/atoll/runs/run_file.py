@@ -7,7 +7,6 @@ place are in `sites.py`.
 
 from __future__ import annotations
 
-import logging
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
@@ -42,7 +41,6 @@ TOP_LEVEL_KEYS = ("recipe", "uplink", "seed")
 SYNCER_KEYS = (*SYNCER_TABLES, *TOP_LEVEL_KEYS)
 
 T = TypeVar("T")
-log = logging.getLogger("atoll")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -91,7 +89,6 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
             raise SettingsError(unknown_key(key, SYNCER_KEYS))
         if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
-    plain = _without_gone(plain)
     homes = {key: name for name, kind in SYNCER_TABLES.items() for key in names_for_users(kind)}
     for name, kind in SYNCER_TABLES.items():
         for key in plain.get(name, {}):
@@ -99,16 +96,6 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
                 raise SettingsError(f"{name}.{key} belongs in [{homes[key]}]: move it there")
         refuse_unknown(kind, plain.get(name, {}), name)
     return settings_from(plain)
-
-
-def _without_gone(plain: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Drop settings of older versions. Their runs' folders list them, and must stay readable."""
-    protocol, service = dict(plain.get("protocol", {})), dict(plain.get("service", {}))
-    if protocol.pop("receipt", None) == "overwrite" and plain.get("recipe") != "paper":
-        log.warning('receipt = "overwrite" is ignored: sites keep their training during a merge')
-    if service.pop("initial_file", ""):
-        log.warning("initial_file is ignored: a new run begins with the weights of its first site")
-    return {**plain, "protocol": protocol, "service": service}
 
 
 def to_plain(settings: SyncerSettings) -> dict[str, Any]:

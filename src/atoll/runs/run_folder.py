@@ -57,7 +57,7 @@ from atoll.runs.run_file import (
 from atoll.store.disk import Disk, write_whole
 from atoll.store.interface import Blobs
 from atoll.store.log.identity import check_run, reserve
-from atoll.store.log.reader import blobs_of, has_begun
+from atoll.store.log.reader import blobs_of, check_first_entry, has_begun
 from atoll.store.places import address_of, store_at
 from atoll.syncer.settings import SyncerSettings
 
@@ -232,7 +232,16 @@ class RunFolder:
         invite = read_invite(self.invite)
         blobs = blobs_of(self.place, invite.run)
         check_run(blobs, invite.run_id)
+        check_first_entry(blobs)
         return blobs
+
+    def check_version(self) -> None:
+        """Raise if the run was begun by a version of Atoll whose runs this version doesn't read.
+
+        A bucket or shared folder may be down, so its log is only checked when it is read.
+        """
+        if self.invite.exists() and not (invite := invite_at(self.invite)).store:
+            check_first_entry(blobs_of(self.state, invite.run))
 
     @property
     def tapes(self) -> Path:
@@ -319,8 +328,7 @@ class RunFolder:
         `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE`, [job] and [service] may change too, but
         the syncer keeps its addresses because they are in the invites.
         """
-        if self.invite.exists():
-            invite_at(self.invite)  # raises if another version of Atoll created this run
+        self.check_version()
         kept = read_run_file(self.resolved)
         old, old_service = kept.run, kept.service
         # `up` has set these.
@@ -423,9 +431,8 @@ def run_file_name(run: str) -> str:
 
 
 def folder_named(name: str) -> RunFolder:
-    """The folder of the run with this name. Atoll 0.3 kept it in `runs/`."""
-    older = RunFolder(Path("runs", name))
-    return older if older.invite.exists() else RunFolder(RUNS / name)
+    """The folder of the run with this name."""
+    return RunFolder(RUNS / name)
 
 
 def file_of_run(run: str, directory: Path | None) -> Path | None:

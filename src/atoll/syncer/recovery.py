@@ -6,26 +6,22 @@ import logging
 from dataclasses import replace
 from typing import Any
 
-import msgspec
-
 from atoll.core import events as ev
-from atoll.core.plans import plan_of_0_5
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.length import Length, WholeLoops
-from atoll.core.syncer.state import Fragment, SyncerState
+from atoll.core.syncer.state import SyncerState
 from atoll.merger import machine
-from atoll.protocol.old_names import with_todays_names
-from atoll.protocol.records import unpack
-from atoll.store.log.entries import Chosen, Decided, NewVersion
+from atoll.protocol.records import RecordError, unpack
+from atoll.store.log.entries import Chosen, Decided, NewVersion, uses_removed_feature
 from atoll.store.log.reader import Recovered
+from atoll.store.log.snapshots import Snapshot, snapshot_name
 from atoll.store.log.versions import stored_model
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
 from atoll.syncer.settings import AUTO, SyncerSettings
 from atoll.tensors import Layout
-from atoll.tensors.settings import Codec, Merging, OuterSettings
+from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
@@ -94,7 +90,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     if snapshot is None:
         core = SyncerCore(parameters.settings.protocol, settings, recovered.end.epoch)
     else:
-        core = SyncerCore.restore(parameters.settings.protocol, settings, state_in(snapshot.core))
+        core = SyncerCore.restore(parameters.settings.protocol, settings, saved_state(snapshot))
         context.control.resume_clock(core.state.now_s)  # its time must not run backwards
     run = OpenRun(core, parameters, context.control.now_s, context.tapes)
     for fact in facts:
@@ -105,43 +101,12 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     return run
 
 
-class _LengthIn05(msgspec.Struct):
-    """Until Atoll 0.5, these were fields of the state itself. Today's state has `length`."""
-
-    length: Any = None
-    plans: dict[str, dict[str, Any]] = {}
-    planned_steps: int = 0
-    step_size: int = 0
-    config_step_size: int = 1
-    extra: int = 0
-    loops_end_themselves: bool = False
-    loops: WholeLoops = msgspec.field(default_factory=WholeLoops)
-
-
-def state_in(snapshot: bytes) -> SyncerState:
-    """The core's state in a snapshot of this version, or of an earlier one."""
-    plain = with_todays_names(msgspec.msgpack.decode(snapshot), SyncerState)
-    state: SyncerState = unpack("SyncerState", msgspec.msgpack.encode(plain))
-    old = msgspec.msgpack.decode(snapshot, type=_LengthIn05)
-    if old.length is not None:
-        return state
-    plans = {name: plan_of_0_5(plan) for name, plan in old.plans.items()}
-    state.length = Length(
-        plans,
-        founders=sorted(state.processes.keys() - state.guests.keys()),
-        data="as_in_0_5",
-        step_size=old.step_size,
-        config_step_size=old.config_step_size,
-        planned=old.planned_steps,
-        adds_up=len({plan.job.data.digest for plan in plans.values() if plan.job.epochs}) > 1,
-        extra=old.extra,
-        has_whole_loops=old.loops_end_themselves,
-        loops=old.loops,
-    )
-    for name, site in state.sites.items():
-        site.plan = plans.get(name)
-    for name, member in state.roster.members.items():
-        member.plan = plans.get(name)
+def saved_state(snapshot: Snapshot) -> SyncerState:
+    """The core's state in a snapshot. Raises OtherVersion."""
+    try:
+        state: SyncerState = unpack("SyncerState", snapshot.core)
+    except RecordError as error:
+        raise uses_removed_feature(snapshot_name(snapshot.entry), error) from error
     return state
 
 
@@ -154,24 +119,6 @@ def _in_todays_terms(before: dict[str, Any], now: dict[str, Any]) -> dict[str, A
         for key, value in now["outer"].items()
     }
     return {key: before.get(key) for key in now} | {"outer": outer}
-
-
-def without_schedules(merging: Merging, fragment: Fragment) -> Merging:
-    """Atoll 0.4 lowered the outer rate for long rounds, and late in a run. Take its current value.
-    A ramp that is under way still goes to its end.
-    """
-    outer, version = merging.settings.outer, max(1, fragment.version)
-    num_rounds = version + fragment.skipped_rounds
-    # These are 0.4's two formulas, with its constants.
-    for_long_rounds = max(1.2, outer.lr * 2 * version / num_rounds)
-    for_late_rounds = max(1.0, outer.lr * outer.steady_merges / num_rounds)
-    constant = OuterSettings(
-        lr=min(outer.lr, for_long_rounds, for_late_rounds),
-        momentum=outer.momentum,
-        ramp_merges=outer.ramp_merges if num_rounds <= outer.ramp_merges else 0,
-    )
-    is_new = outer.ramp_merges > 0  # only a new model had one
-    return Merging(replace(merging.settings, outer=constant), merging.why, is_new)
 
 
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:

@@ -54,7 +54,7 @@ from atoll.syncer.bill import Bill
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.notes import Notes
-from atoll.syncer.recovery import recover
+from atoll.syncer.recovery import recover, saved_state
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import StatusBoard
@@ -285,6 +285,8 @@ class SyncerService:
             raise SyncerError(f"this run was moved to {gone}: start its syncer from there")
         if 0 < options.after_entry < recovered.end.number:
             raise Fenced("its syncer came back while this standby was taking over")
+        if recovered.snapshot is not None:
+            saved_state(recovered.snapshot)  # refuse an unreadable run before writing to its log
         writer = take_over(blobs, recovered)
         if isinstance(blobs, FolderBlobs):
             blobs.remove_leftovers()

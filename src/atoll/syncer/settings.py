@@ -47,8 +47,6 @@ PENDING_LAYOUT = "pending"
 AUTO = "auto"
 """As a value in [merge] or [outer], this lets Atoll choose."""
 
-OLD_DATA_SETTINGS = {"alike": "iid", "unlike": "non-iid"}
-"""Until 0.5, `data` had these values. They are still accepted."""
 RECIPES: Mapping[str, Mapping[str, Any]] = {
     "default": {"uplink": "int4"},
     "paper": {
@@ -251,9 +249,6 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     protocol = _protocol_from({**usual.get("protocol", {}), **plain.get("protocol", {})})
     service = _build(ServiceSettings, plain.get("service", {}))
     run = {"layout": PENDING_LAYOUT, **plain.get("run", {})}
-    for old, new in OLD_DATA_SETTINGS.items():
-        if run.get("data") == old:
-            run["data"] = new
     merge = {"rule": AUTO, **usual.get("merge", {}), **plain.get("merge", {})}
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
     auto_keys = tuple(key.name for key in fields(OuterSettings) if key.name not in outer)

@@ -7,7 +7,7 @@ values, so a frozen tensor's digest has three parts, `SHA256:PRECISION:SAMPLE`:
     another precision       a sample of the values has to agree, within the error of rounding
 
 The precision belongs to the values, not to the dtype: bf16 that was cast to fp32 still counts as
-bf16. Runs that Atoll 0.5 began only have the hash.
+bf16.
 """
 
 from __future__ import annotations

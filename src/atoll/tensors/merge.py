@@ -8,12 +8,11 @@ The rules are these.
 
 * `mean`: the sum of the pseudo-gradients, each times its coefficient.
 * `lifted`: the mean, with each matrix and embedding made about equally strong in all directions
-  (`isotropic.py`), but no longer than the pseudo-gradients are on average.
+  (`lifting.py`), but no longer than the pseudo-gradients are on average.
 * `rda`, the paper's radial-directional average: for each tensor, the mean of the pseudo-gradients'
   lengths, in the mean of their directions. Two orthogonal changes of length 1 give length 1, where
   the mean has 0.71. So the outer learning rate doesn't depend on the number of learners.
   Embeddings get the mean.
-* `isotropic`: what `lifted` has replaced. Runs that Atoll 0.4 began may still have it.
 
 If a matrix is split over several fragments, each part is treated as a separate matrix. So is each
 tile of an embedding.
@@ -32,8 +31,8 @@ import torch
 from torch import Tensor
 
 from atoll.tensors.codecs import LARGEST_CODE, chunk_bounds
-from atoll.tensors.isotropic import Map, isotropic, lifted
 from atoll.tensors.kernels import Kernels, Rates, Term
+from atoll.tensors.lifting import Map, lifted
 from atoll.tensors.pieces import Piece
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.sizes import BLOCK_NUMEL
@@ -134,7 +133,7 @@ class MergedTiles:
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._whole: list[TileFile] = []
-        """With `lifted` and `isotropic`: the result for each tile."""
+        """With `lifted`: the result for each tile."""
         self._spans: dict[Piece, list[_PlacedSpan]] = {}
         for index, tile in enumerate(tiles):
             for number, span in enumerate(tile.spans):
@@ -142,10 +141,10 @@ class MergedTiles:
         if rule == "rda":
             pieces = [piece for piece in self._spans if piece.kind != "embedding"]
             self._factors = {piece: self._radial(piece) for piece in pieces}
-        elif rule != "mean":
-            kinds = ("matrix", "embedding") if rule == "lifted" else ("matrix",)
+        elif rule == "lifted":
+            kinds = ("matrix", "embedding")
             matrices = [piece for piece in self._spans if piece.kind in kinds]
-            self._whole = self._levelled(matrices, rule, map_strips) if matrices else []
+            self._whole = self._lifted(matrices, map_strips) if matrices else []
 
     def step_(self, index: int, momentum: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
         """Update `momentum` for the tile with this index, and return its increment. Raises
@@ -211,23 +210,21 @@ class MergedTiles:
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
 
-    def _levelled(self, matrices: Sequence[Piece], rule: Rule, map_strips: Map) -> list[TileFile]:
+    def _lifted(self, matrices: Sequence[Piece], map_strips: Map) -> list[TileFile]:
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
         for index, mean in enumerate(means):
             self._kernels.add_(mean, self._terms(index))
         if not all(file.is_finite() for file in files):
             return files  # `step_` refuses them
-        levelled = lifted if rule == "lifted" else isotropic
         for piece in matrices:
             parts = [means[index][span.in_tile] for index, _, span in self._spans[piece]]
             whole = torch.cat(parts)
             for matrix in _matrices_in(whole, piece):
                 # With values close to underflow, `eigh` may not converge. Then keep the mean.
                 with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
-                    matrix.copy_(levelled(matrix, map_strips))
-            if rule == "lifted":
-                self._shorten_(whole, piece)
+                    matrix.copy_(lifted(matrix, map_strips))
+            self._shorten_(whole, piece)
             results = torch.split(whole, [len(part) for part in parts])
             for part, result in zip(parts, results, strict=True):
                 part.copy_(result)

@@ -18,7 +18,7 @@ Codec = Literal["fp32", "bf16", "int8", "int4", "int2"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
 BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2}
 """For each value, without the scales."""
-Rule = Literal["lifted", "mean", "rda", "isotropic"]
+Rule = Literal["lifted", "mean", "rda"]
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
 which.
@@ -45,8 +45,6 @@ class OuterSettings:
     """The outer momentum; 0 for plain SGD. `auto` takes the value that belongs to the rule."""
     ramp_merges: int = field(default=0, metadata=INTERNAL)
     """For `rda`: over this many merges of a fragment, lr goes from 1 and momentum from 0."""
-    steady_merges: int = field(default=0, metadata=INTERNAL)
-    """Only in the log of a run that Atoll 0.4 began, see `syncer/recovery.py`."""
 
     def __post_init__(self) -> None:
         if not 0 < self.lr < inf:
@@ -69,7 +67,6 @@ OUTER_FOR_RULE: Mapping[Rule, OuterSettings] = {
     "lifted": OuterSettings(lr=1.0, momentum=0.5),
     "mean": OuterSettings(lr=1.0, momentum=0.3),
     "rda": OuterSettings(lr=0.7, momentum=0.9),
-    "isotropic": OuterSettings(lr=1.2, momentum=0.8),
 }
 """`auto` takes `lifted` for a new model, and otherwise `mean` (docs/decisions/recipe.md)."""
 RDA_RAMP_STEPS = 720
@@ -82,7 +79,7 @@ class MergeSettings:
 
     rule: Rule = "lifted"
     """How the sites' changes are averaged: `lifted`, `mean` or `rda`. `auto` picks by the model.
-    `isotropic` is for runs that version 0.4 began."""
+    """
     outer: OuterSettings = field(default_factory=OuterSettings, metadata=INTERNAL)
     """Has its own table in a run file."""
     downlink_codec: Codec = "int4"

@@ -190,17 +190,6 @@ def test_guest_waits_for_the_length_and_neither_changes_it_nor_stops_anybody() -
     assert not run.join("b", REEFS).refused and not run.news["a"].refused
 
 
-def test_run_of_0_5_goes_on_adding_up_any_data() -> None:
-    run = Run()
-    old = {"plan_steps": "300", "plan_epochs": "3.0", "plan_rows": "800", "plan_data": "reefs"}
-    old |= {"plan_step_size": "8", "sets_length": "yes"}
-    who = {"learner": "a", "process": "old", "incarnation": "1"}
-    run.tell(ev.RecordRecovered(1, "incarnation", tuple((old | who).items())))
-    run.tell(ev.Restarted(2))
-    assert run.join("a", REEFS).run.budget == 300
-    assert run.join("b", DESERTS).run.budget == 450
-
-
 # ---------------------------------------------------------------- who changes the length
 
 

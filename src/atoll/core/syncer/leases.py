@@ -207,5 +207,5 @@ def fields_of(lease: Lease) -> dict[str, str]:
 
 
 def blocks_in(fields: dict[str, str]) -> range:
-    """Read what `fields_of` wrote. Until Atoll 0.5, a lease had one block."""
-    return range(int(fields["block"]), int(fields["block"]) + int(fields.get("blocks", 1)))
+    """Read what `fields_of` wrote."""
+    return range(int(fields["block"]), int(fields["block"]) + int(fields["blocks"]))

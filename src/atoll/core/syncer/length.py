@@ -42,7 +42,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET, RunSettings
 
-DataRule = Literal["auto", "own", "same", "as_in_0_5"]
+DataRule = Literal["auto", "own", "same"]
 FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
 """What a trusted site's job does to the length when the site joins."""
 FIRST, ON_TIME, LATE = "first", "on_time", "late"
@@ -144,7 +144,7 @@ class Length:
     founded_s: float = 0.0
     """When the last founder joined, or training began if that was later."""
     data: DataRule = "auto"
-    """What the user has said about the sites' data. Atoll 0.5 added up any that differed."""
+    """What the user has said about the sites' data."""
     step_size: int = 0
     """The rows in the largest step of a founder; 0 if all steps count as one."""
     config_step_size: int = 1
@@ -258,7 +258,7 @@ class Length:
 
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
         """Whether the run may become longer, so that this site's data gets its share."""
-        if name in self.founders or self._data_after(run.data_rule) in ("own", "as_in_0_5"):
+        if name in self.founders or self._data_after(run.data_rule) == "own":
             return True
         known = [other.job.data for other in self.plans.values()]
         return plan is not None and any(map(plan.job.data.is_named_apart_from, known))
@@ -297,8 +297,6 @@ class Length:
 
     def _data_after(self, rule: str) -> DataRule:
         """Taking the setting away again mustn't shorten the run."""
-        if "as_in_0_5" in (rule, self.data):
-            return "as_in_0_5"
         return "own" if rule == "own" else "same" if rule == "same" else self.data
 
     def _at_size_of_run(self, name: str, plan: Plan) -> Plan:
@@ -353,7 +351,7 @@ def _data_keys(plans: Mapping[str, Plan], rule: DataRule) -> dict[str, str]:
     for name, plan in plans.items():
         data = plan.job.data
         if rule != "auto":
-            keys[name] = {"own": data.digest or name, "same": "", "as_in_0_5": data.digest}[rule]
+            keys[name] = {"own": data.digest or name, "same": ""}[rule]
             continue
         alike = [other for other in keys if not data.is_named_apart_from(plans[other].job.data)]
         keys[name] = keys[alike[0]] if alike else data.digest or data.source

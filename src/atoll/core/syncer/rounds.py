@@ -561,8 +561,6 @@ class Rounds:
         fragment.version, fragment.digest = merge.version, digest
         fragment.merged_tokens, fragment.spent = merge.merged_tokens, merge.spent
         fragment.refused, fragment.leads = "", dict(merge.leads)
-        if not merge.is_rollback:
-            fragment.skipped_rounds = merge.skipped_rounds
         spent_before = self.state.spent
         fragments, over_fragments = self.state.fragments, self.run.over_fragments
         self.state.merged = over_fragments([other.merged_tokens for other in fragments])

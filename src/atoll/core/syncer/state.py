@@ -43,7 +43,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.sync_interval import SyncInterval
 from atoll.core.syncer.iid import RecentLosses, Signs
 from atoll.core.syncer.leases import LeaseBook, blocks_in
-from atoll.core.syncer.length import FIRST, FOLLOWS, FOUNDS, Length, WholeLoops
+from atoll.core.syncer.length import FIRST, Length, WholeLoops
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
@@ -93,8 +93,6 @@ class Fragment:
     needed_intervals: list[int] = field(default_factory=lambda: [0])
     """For each recent call, the longest sync interval in steps that the links needed until the next
     call. The last entry may still grow."""
-    skipped_rounds: float = 0.0
-    """Only Atoll 0.4 counted these (`syncer/recovery.py`)."""
     fallback: dict[str, PseudoGradient] = field(default_factory=dict)
     """Late pseudo-gradients that wait for the next round, by learner."""
     refused: str = ""
@@ -511,7 +509,7 @@ class SyncerState:
     # ------------------------------------------------------------ records
 
     def apply(self, kind: str, fields: dict[str, str], settings: ProtocolSettings) -> None:
-        """Apply a record to the state. Other kinds are from Atoll 0.4, and change nothing."""
+        """Apply a record to the state."""
         match kind:
             case "incarnation":
                 self._begin_life(fields, settings)
@@ -530,7 +528,7 @@ class SyncerState:
                 self.leases.remove(blocks_in(fields))
             case "phase":
                 self._set_phase(fields)
-            case "non-iid" | "unlike":  # its name until 0.5
+            case "non-iid":
                 self.non_iid_why, self.length.extra = fields["why"], int(fields["extra"])
             case "seat":
                 self.seats.rows[int(fields["seat"])] = int(fields["row"])
@@ -606,10 +604,7 @@ class SyncerState:
 
     def _follow_plan(self, name: str, plan: Plan | None, fields: dict[str, str]) -> None:
         """Take the run's length and data from a trusted site, as far as the record says so."""
-        # Until Atoll 0.5, records had no role, and every site was like a founder.
-        old_role = FOUNDS if "sets_length" in fields or self.phase != ENDED else FOLLOWS
-        role, rule = fields.get("role", old_role), fields.get("data", "as_in_0_5")
-        self.length.follow(name, plan, role, rule, self.now_s)
+        self.length.follow(name, plan, fields["role"], fields["data"], self.now_s)
         is_free = not self.leases.items or "replaces_data" in fields
         if plan is not None and "lease_items" in fields and is_free:
             data, size = plan.job.data, int(fields["lease_items"])
@@ -678,8 +673,6 @@ def _book_of(run: RunSettings) -> LeaseBook:
 def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerState) -> None:
     """Refuse to resume a run if P or the data settings have changed."""
     wanted = _book_of(run)
-    if run.num_streams and not state.leases.items:  # Atoll 0.4 kept streams in another way
-        state.leases = wanted
     book = LeaseBook() if state.leases.data else state.leases  # only what a run file has set
     for name, now, kept in (
         ("P", settings.P, len(state.fragments)),

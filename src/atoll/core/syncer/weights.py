@@ -14,9 +14,9 @@ now, through their work, and again when c's work arrives. So the merge is scaled
 total weight, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
 
 **After a long outage** of the syncer, the learners are far from the last version. The outer step
-amplifies the work that it merges: by 1.3 to 1.5, and by 4.3 in some runs that Atoll 0.4 began. That
-is good for a few steps of work, but could ruin the model after thousands. So work that spans many
-rounds is scaled down, but never below a quarter.
+amplifies the work that it merges by 1.3 to 1.5. That is good for a few steps of work, but could
+ruin the model after thousands. So work that spans many rounds is scaled down, but never below a
+quarter.
 
 **Under `drop`** work that misses a round is lost, so nothing can count twice. Work that spans more
 than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.

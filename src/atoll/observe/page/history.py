@@ -18,7 +18,6 @@ from atoll.core.reasons import ENDED
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.observe.held_out import HELD_OUT
 from atoll.observe.status import LearnerStatus, Status
-from atoll.protocol.old_names import with_todays_names
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
@@ -442,8 +441,6 @@ def thinned(figures: list[Sample]) -> list[Sample]:
 def load_history(blobs: Blobs) -> Past:
     """The saved history; an empty one if there is none, or if it can't be read."""
     try:
-        past = msgspec.json.decode(documents.load(blobs, documents.HISTORY), type=Past)
+        return msgspec.json.decode(documents.load(blobs, documents.HISTORY), type=Past)
     except msgspec.MsgspecError:
         return Past()
-    past.status = with_todays_names(past.status, Status)
-    return past

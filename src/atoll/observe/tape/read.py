@@ -26,7 +26,7 @@ from atoll.observe.tape.format import (
     frame,
     tape_files,
 )
-from atoll.protocol.constants import FORMAT, Formatted, other_format
+from atoll.protocol.constants import FORMAT, Formatted, written_by_other
 from atoll.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
@@ -166,9 +166,8 @@ def read_tape(path: Path) -> Tape:
     (_, header_bytes), (_, state_bytes) = head
     try:
         written = msgspec.msgpack.decode(header_bytes, type=Formatted).format
-        refused = other_format(written, oldest=FORMAT)  # older cores have decided differently
-        if refused:
-            raise OtherVersionError(f"{path} {refused}")
+        if written != FORMAT:  # older cores have decided differently
+            raise OtherVersionError(f"{path} {written_by_other(written)}: use that version")
         header = msgspec.msgpack.decode(header_bytes, type=Header)
         state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
     except (RecordError, msgspec.MsgspecError) as error:

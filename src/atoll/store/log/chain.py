@@ -106,7 +106,7 @@ class Chain(msgspec.Struct, frozen=True):
     """
 
     full: Stored
-    increments: tuple[Stored, ...] = msgspec.field(default=(), name="steps")  # as in version 0.3
+    increments: tuple[Stored, ...] = msgspec.field(default=(), name="steps")  # its name in files
 
     @property
     def newest(self) -> Stored:

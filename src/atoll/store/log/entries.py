@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from atoll.core.effects import Merge
-from atoll.protocol.constants import FORMAT, Formatted, other_format
+from atoll.protocol.constants import EXPORTED_BY, FORMAT, OLDEST_FORMAT, Formatted, other_format
 from atoll.store.log import LogDamaged, OtherVersion
 from atoll.store.log.chain import Stored
 from atoll.tensors.settings import Merging
+
+T = TypeVar("T")
 
 DIGEST_LENGTH = 64
 _RUN_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
@@ -156,3 +158,20 @@ def unseal(name: str, body: bytes) -> tuple[str, bytes]:
     if refused:
         raise OtherVersion(name, refused)
     return digest, text
+
+
+def decoded(name: str, text: bytes, kind: type[T]) -> T:
+    """Decode the JSON that `unseal` has returned. Raises OtherVersion."""
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except msgspec.ValidationError as error:
+        raise uses_removed_feature(name, error) from error
+
+
+def uses_removed_feature(name: str, error: Exception) -> OtherVersion:
+    """The error for an undamaged file in an accepted format whose values this version rejects."""
+    return OtherVersion(
+        name,
+        f"uses a feature that this version of Atoll no longer has ({error}): export the run with "
+        f"Atoll {EXPORTED_BY[OLDEST_FORMAT]}, or start a new run in another folder",
+    )

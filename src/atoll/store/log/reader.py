@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from atoll.protocol.old_names import from_json
 from atoll.store import LateListing
 from atoll.store.disk import Disk
 from atoll.store.interface import Blobs
@@ -20,6 +20,7 @@ from atoll.store.log.entries import (
     Fact,
     Usage,
     checked_name,
+    decoded,
     entry_name,
     number_in,
     unseal,
@@ -54,7 +55,7 @@ class Cursor:
         if body is None:
             return None
         digest, text = unseal(name, body)
-        entry = from_json(text, Entry)
+        entry = decoded(name, text, Entry)
         if entry.after != self.digest:
             self._refuse(name, "it doesn't follow the entry before it")
         self.number, self.digest, self.epoch = self.number + 1, digest, entry.epoch
@@ -118,12 +119,25 @@ class Recovered:
 
 
 def read_run(blobs: Blobs) -> Recovered:
-    """Read a run. Raises `RunNotFound` or `LogDamaged`."""
+    """Read a run. Raises `RunNotFound`, `LogDamaged` or `OtherVersion`."""
+    check_first_entry(blobs)
     while True:
         try:
             return _read(blobs)
         except Trimmed:
             continue  # a newer snapshot replaced the entries while we were reading
+
+
+def check_first_entry(blobs: Blobs) -> None:
+    """Raise OtherVersion if the run was begun in a format that this version doesn't read.
+
+    Later entries and snapshots may have a newer format, and still depend on the old version's
+    rules. The first entry is never deleted.
+    """
+    name = entry_name(1)
+    if (body := blobs.get(name)) is not None:
+        with suppress(LogDamaged):  # a snapshot may have replaced this entry
+            unseal(name, body)
 
 
 def _read(blobs: Blobs) -> Recovered:

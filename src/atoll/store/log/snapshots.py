@@ -8,10 +8,9 @@ from typing import Any
 import msgspec
 
 from atoll.protocol.constants import FORMAT
-from atoll.protocol.old_names import from_json
 from atoll.store.interface import Blobs
 from atoll.store.log.chain import Chain
-from atoll.store.log.entries import Usage, seal, unseal
+from atoll.store.log.entries import Usage, decoded, seal, unseal
 from atoll.tensors.settings import Merging
 
 SNAPSHOTS = "snap"
@@ -72,7 +71,7 @@ def snapshot_name(entry: int) -> str:
 def read_snapshot(blobs: Blobs, name: str) -> Snapshot | None:
     """Read a snapshot. None if it was deleted in the meantime. Raises `LogDamaged`."""
     body = blobs.get(name)
-    return None if body is None else from_json(unseal(name, body)[1], Snapshot)
+    return None if body is None else decoded(name, unseal(name, body)[1], Snapshot)
 
 
 def write_snapshot(blobs: Blobs, snapshot: Snapshot) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from atoll.protocol.old_names import from_json
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.listing import own_names
@@ -21,6 +20,7 @@ from atoll.store.log.entries import (
     Fact,
     Owner,
     Usage,
+    decoded,
     entry_name,
     number_in,
     seal,
@@ -66,7 +66,7 @@ class Writer:
             if found == body:
                 break  # an earlier attempt succeeded, but its response was lost
             if found is not None:
-                won = from_json(unseal(name, found)[1], Entry)
+                won = decoded(name, unseal(name, found)[1], Entry)
                 raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
             time.sleep(COLLISION_S)
         self.number, self.digest = self.number + 1, digest

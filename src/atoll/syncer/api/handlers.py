@@ -174,7 +174,7 @@ class Handlers:
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
-        if run and run.state.sites and not run.state.length.step_size:  # as in a run of Atoll 0.4
+        if run and run.state.sites and not run.state.length.step_size:  # no founder has a step size
             plain["divide_batch"] = False  # it counts steps, whatever their rows
         plain["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):

@@ -1,4 +1,4 @@
-"""The rules `lifted` and `isotropic`, which make singular values about equal."""
+"""The rule `lifted`, which makes singular values about equal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, Layout, Piece, TensorSpec
-from atoll.tensors.isotropic import isotropic, lifted
+from atoll.tensors.lifting import lifted
 from atoll.tensors.merge import MergeError
 from averaged import averaged
 
@@ -27,30 +27,26 @@ def displacement(num_rows: int, num_columns: int, seed: int = 0) -> Tensor:
     return (1e-4 * (noise + left @ right)).bfloat16()
 
 
+def lifted_in_merge(work: Tensor) -> Tensor:
+    """What a merge makes of a single site's work: lifted, but no longer than before."""
+    matrices = torch.stack([lifted(each) for each in work.view(-1, *work.shape[-2:])])
+    return matrices.view_as(work) * min(1.0, float(work.norm() / matrices.norm()))
+
+
 def strengths(matrix: Tensor) -> Tensor:
     return torch.linalg.svdvals(matrix.double())
 
 
 @settings(max_examples=30, deadline=None)
 @given(num_rows=st.integers(1, 150), num_columns=st.integers(1, 150), seed=st.integers(0, 99))
-def test_no_direction_is_far_longer_than_the_others(
+def test_no_direction_ends_far_above_the_strongest(
     num_rows: int, num_columns: int, seed: int
 ) -> None:
     before = displacement(num_rows, num_columns, seed)
-    found = isotropic(before)
+    found = lifted(before)
     assert found.shape == before.shape and found.dtype == torch.bfloat16
-    assert float(strengths(found).max()) < 3.5 * float(strengths(before).mean())
+    assert float(strengths(found).max()) < 3 * float(strengths(before).max())
     assert float((found * before).double().sum()) > 0
-
-
-@pytest.mark.parametrize("shape", [(96, 96), (64, 256), (256, 64)])
-def test_isotropic_is_close_to_equal_singular_values(shape: tuple[int, int]) -> None:
-    before = displacement(*shape)
-    u, s, v = torch.linalg.svd(before.double(), full_matrices=False)
-    exact, found = (u @ v) * s.mean(), isotropic(before).double()
-    cosine = float((exact * found).sum() / exact.norm() / found.norm())
-    assert cosine > 0.85 > float((exact * before).sum() / exact.norm() / before.double().norm())
-    assert float(found.norm() / exact.norm()) == pytest.approx(1, abs=0.1)
 
 
 @pytest.mark.parametrize(("num_rows", "num_trained"), [(64, 1), (64, 20), (300, 20), (1024, 64)])
@@ -58,8 +54,8 @@ def test_untrained_rows_do_not_weaken_the_trained_ones(num_rows: int, num_traine
     """The other rows only change a little, by weight decay."""
     before = displacement(num_rows, 96)
     before[num_trained:] *= 1e-4
-    found, alone = isotropic(before)[:num_trained], isotropic(before[:num_trained])
-    assert float(found.norm() / alone.norm()) == pytest.approx(1, abs=0.05)
+    found, alone = lifted(before)[:num_trained], lifted(before[:num_trained])
+    assert float(found.norm() / alone.norm()) > 0.95
 
 
 @pytest.mark.parametrize("shape", [(64, 256), (256, 64), (64, 2500), (1100, 40)])
@@ -100,12 +96,11 @@ def test_each_tile_of_an_embedding_is_lifted_by_itself(num_columns: int, is_lift
         torch.testing.assert_close(part, level * rows.norm() / level.norm(), rtol=0, atol=1e-7)
 
 
-@pytest.mark.parametrize("rule", [lifted, isotropic])
 @pytest.mark.parametrize("exponent", [-90, -1, 60, 110])
-def test_result_scales_with_the_input(rule: Callable[[Tensor], Tensor], exponent: int) -> None:
+def test_result_scales_with_the_input(exponent: int) -> None:
     """This also holds for extreme sizes, because a learner can send any finite number."""
     before, size = displacement(40, 60), 2.0**exponent
-    assert torch.equal(rule(before * size), rule(before) * size)
+    assert torch.equal(lifted(before * size), lifted(before) * size)
 
 
 @pytest.mark.slow
@@ -116,54 +111,53 @@ def test_result_scales_with_the_input(rule: Callable[[Tensor], Tensor], exponent
 )
 def test_all_finite_values_can_be_merged(values: list[float], num_rows: int) -> None:
     factors = torch.linspace(1, 0, num_rows).unsqueeze(1)
-    for rule in (lifted, isotropic):
-        assert not rule((factors * torch.tensor(values)).bfloat16()).isnan().any()
+    assert not lifted((factors * torch.tensor(values)).bfloat16()).isnan().any()
 
 
 def test_zeros_stay_zeros_and_rounding_errors_stay_small() -> None:
-    assert not isotropic(torch.zeros(8, 12, dtype=torch.bfloat16)).any()
+    assert not lifted(torch.zeros(8, 12, dtype=torch.bfloat16)).any()
     ones = 1e-3 * torch.ones(64, 96, dtype=torch.bfloat16)  # a single direction
-    leading, *others = strengths(isotropic(ones)).tolist()
+    leading, *others = strengths(lifted(ones)).tolist()
     assert max(others) < 0.2 * leading
     single = displacement(1, 500)
-    assert torch.allclose(isotropic(single).float(), single.float(), rtol=0.02)
+    assert torch.allclose(lifted(single).float(), single.float(), rtol=0.02)
 
 
 @pytest.mark.parametrize("tile_numel", [256, 1 << 22])
-def test_isotropic_changes_each_piece_of_a_matrix_separately(tile_numel: int) -> None:
+def test_lifted_changes_each_piece_of_a_matrix_separately(tile_numel: int) -> None:
     """A piece is one matrix, however many tiles it has."""
     matrix = displacement(48, 33).float()
-    kinds = ("matrix", "embedding", "matrix", "vector")
+    kinds = ("matrix", "vector", "matrix", "vector")
     pieces = [
         Piece(f"t{number}", kind, False, 10, 58, number * 1584, 1584)  # type: ignore[arg-type]
         for number, kind in enumerate(kinds)
     ]
     values = matrix.reshape(-1).repeat(4)
-    found = averaged(FragmentLayout(tuple(pieces)), "isotropic", [values], tile_numel=tile_numel)
-    changed, same = isotropic(matrix), matrix
+    found = averaged(FragmentLayout(tuple(pieces)), "lifted", [values], tile_numel=tile_numel)
+    changed, same = lifted_in_merge(matrix), matrix
     for part, expected in zip(found.view(4, 48, 33), (changed, same, changed, same), strict=True):
-        assert torch.allclose(part, expected, rtol=0, atol=1e-8)
+        assert torch.allclose(part, expected, rtol=0, atol=1e-7)
     assert not torch.allclose(changed, same, rtol=0, atol=1e-4)
 
 
 @pytest.mark.parametrize("tile_numel", [256, 1 << 22])
-def test_isotropic_changes_each_expert_separately(tile_numel: int) -> None:
+def test_lifted_changes_each_expert_separately(tile_numel: int) -> None:
     """Many libraries have one tensor for all experts of a layer."""
     experts = [displacement(48, 32, seed).float() * 4.0**seed for seed in range(6)]
     tensors = {"experts": torch.stack(experts), "kernel": torch.randn(48, 16, 3)}
     fragment = Layout.from_tensors(tensors, 1).fragments[0]
     values = torch.cat([each.reshape(-1) for each in tensors.values()])
-    found = averaged(fragment, "isotropic", [values], tile_numel=tile_numel)
-    for part, expert in zip(found[: 6 * 1536].view(6, 48, 32), experts, strict=True):
-        assert torch.equal(part, isotropic(expert))
-    kernel = tensors["kernel"].view(48, 48)
-    assert torch.equal(found[6 * 1536 :].view(48, 48), isotropic(kernel))
+    found = averaged(fragment, "lifted", [values], tile_numel=tile_numel)
+    for part, work in zip(
+        found.split(6 * 1536), (tensors["experts"], tensors["kernel"].view(48, 48)), strict=True
+    ):
+        torch.testing.assert_close(part.view_as(work), lifted_in_merge(work))
 
 
-def test_isotropic_does_not_hide_infinite_values(fragment_of: MakeFragment) -> None:
+def test_lifted_does_not_hide_infinite_values(fragment_of: MakeFragment) -> None:
     values = torch.tensor([1.0, 3e38, 2.0])
     with pytest.raises(MergeError, match="infinite"):
-        averaged(fragment_of(("matrix", 3)), "isotropic", [values], [10.0])
+        averaged(fragment_of(("matrix", 3)), "lifted", [values], [10.0])
 
 
 def test_mean_is_used_if_the_directions_cannot_be_found(
@@ -176,4 +170,4 @@ def test_mean_is_used_if_the_directions_cannot_be_found(
 
     values = 1e-3 * torch.randn(100)
     monkeypatch.setattr(torch.linalg, "eigh", fail)
-    assert torch.equal(averaged(fragment_of(("matrix", 100)), "isotropic", [values]), values)
+    assert torch.equal(averaged(fragment_of(("matrix", 100)), "lifted", [values]), values)

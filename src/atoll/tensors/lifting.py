@@ -33,51 +33,21 @@ unchanged.
 STRIP = 1024
 """Products are done in strips of this many rows or columns. On one core, a matrix of a 12B model
 would hold up its fragment for ten seconds."""
-FEWEST_ISOTROPIC = 128
-FADING = 0.75**0.5
-"""The ratio of mean to root mean square for values that decline linearly to zero."""
-NEARLY_ALL = 0.75
-"""If more than this share of the directions is in use, count all of them, because any square matrix
-has a few weak ones.
-"""
 
 Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
 """`map`, or something like it that uses several threads."""
-Level = Callable[[Tensor, float, int, float], float]
-"""The strength for all directions. It gets the leading strengths, the root mean square and the
-number of the others, and the strength below which a direction is noise."""
-
-
-def lifted(matrix: Tensor, map_strips: Map = map) -> Tensor:
-    """With all singular values at their mean, weighted by energy: sum(s ** 3) / sum(s ** 2)."""
-    return _levelled(matrix, max(1, min(matrix.shape) // ONE_IN), _mean_by_energy, map_strips)
-
-
-def isotropic(matrix: Tensor, map_strips: Map = map) -> Tensor:
-    """With all singular values at their plain mean. Atoll 0.4 merged small new models this way."""
-    rank = min(matrix.shape)
-    count = min(rank, max(FEWEST_ISOTROPIC, rank // ONE_IN))
-    return _levelled(matrix, count, _plain_mean, map_strips)
-
-
-def _mean_by_energy(strengths: Tensor, typical: float, num_left: int, _floor: float) -> float:
-    cubes = float(strengths.pow(3).sum()) + num_left * typical**3
-    return cubes / (float(strengths.square().sum()) + num_left * typical**2)
-
-
-def _plain_mean(strengths: Tensor, typical: float, num_left: int, floor: float) -> float:
-    num_used = int((strengths > floor).sum()) + (num_left if typical > floor else 0)
-    if num_used > NEARLY_ALL * (len(strengths) + num_left):
-        num_used = len(strengths) + num_left
-    return (float(strengths.sum()) + FADING * typical * num_left) / num_used
 
 
 @torch.no_grad()
-def _levelled(matrix: Tensor, count: int, level_of: Level, map_strips: Map) -> Tensor:
-    """Set `count` leading singular values to one level, and the others to it on average."""
+def lifted(matrix: Tensor, map_strips: Map = map) -> Tensor:
+    """With all singular values at their mean, weighted by energy: sum(s ** 3) / sum(s ** 2).
+
+    The leading singular values are set to that level, and the others reach it on average.
+    """
     num_rows, num_columns = matrix.shape
     if num_rows > num_columns:
-        return _levelled(matrix.T, count, level_of, map_strips).T
+        return lifted(matrix.T, map_strips).T
+    count = max(1, num_rows // ONE_IN)
     largest = max(abs(float(bound)) for bound in matrix.aminmax())
     if largest == 0:
         return matrix
@@ -99,7 +69,8 @@ def _levelled(matrix: Tensor, count: int, level_of: Level, map_strips: Map) -> T
     floor = WEAKEST * (all_squares / num_rows) ** 0.5
     num_left = num_rows - count
     typical = (max(0.0, all_squares - float(squares.sum())) / max(1, num_left)) ** 0.5
-    level = level_of(strengths, typical, num_left, floor)
+    cubes = float(strengths.pow(3).sum()) + num_left * typical**3
+    level = cubes / (float(strengths.square().sum()) + num_left * typical**2)
 
     # Scale the whole matrix by the gain for the rest, and correct the leading directions.
     rest_gain = level / typical if typical > floor else 1.0
