@@ -28,6 +28,7 @@ EXTRAS := dev,browser,deepspeed,diffusers,s3-server,hf,ignite,jax,lightning,plot
 EXTRAS_STAMP := $(VENV)/.atoll-extras
 DOCS_STAMP := $(VENV)/.atoll-docs
 SEEDS ?= 1000
+FIRST ?= $(shell date +%s)
 # A first import compiles a module, or Atoll's kernels. Several test processes would each do that.
 COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesis, pytest, xdist
 
@@ -40,7 +41,7 @@ help:
 	@echo 'make test      run the quick tests and one whole run, in a minute or two'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run the tests that are too slow for make test'
-	@echo 'make test-simulated  run long simulations of the cores, with faults'
+	@echo 'make test-simulated  run long simulations of the cores and of whole jobs, with faults'
 	@echo 'make test-power  plant bugs, and see which tests find them; needs root'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
@@ -51,7 +52,7 @@ help:
 	@echo 'make format    fix format and lint'
 	@echo 'make docs      build the site into build/site'
 	@echo 'make bench     run the benchmarks, except those that take hours'
-	@echo 'make fuzz      simulate SEEDS=$(SEEDS) random fault schedules'
+	@echo 'make fuzz      simulate SEEDS=$(SEEDS) random fault schedules, and as many random jobs'
 	@echo 'make release   build the packages for PyPI, and try them with every Python here'
 	@echo 'make setup     only set up .venv'
 	@echo 'make clean     remove caches and builds; make distclean: .venv too'
@@ -109,7 +110,7 @@ test: $(STAMP)
 		--ignore tests/integrations --ignore tests/test_structure.py $(PYTEST_FLAGS)
 
 # Whole runs often wait, so these have more workers than a small machine has cores.
-LONG := $(PYTEST) -n 5 --dist load --maxschedchunk 1 --ignore tests/core
+LONG := $(PYTEST) -n 5 --dist load --maxschedchunk 1 --ignore tests/core --ignore tests/contract
 
 test-scenarios: $(EXTRAS_STAMP)
 	$(LONG) -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
@@ -123,7 +124,7 @@ test-long: $(EXTRAS_STAMP)
 
 # They use no clock, so CI runs them at a low priority whenever a core is idle.
 test-simulated: $(STAMP)
-	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core $(PYTEST_FLAGS)
+	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core tests/contract $(PYTEST_FLAGS)
 
 test-power: $(EXTRAS_STAMP)
 	@$(BIN)/python -u scripts/plant_bugs.py $(BUGS)
@@ -169,6 +170,7 @@ release: $(STAMP)
 
 fuzz: $(STAMP)
 	$(BIN)/python tests/swarm.py --seeds $(SEEDS)
+	PYTHONPATH=tests $(BIN)/python -m contract --seeds $(SEEDS) --first $(FIRST)
 	$(BIN)/python tests/fuzz_live.py
 
 clean:

@@ -73,6 +73,7 @@ nav:
       - An adapter: docs/adapters.md
       - Start a run by hand: docs/by-hand.md
       - Plan and operate a run: docs/running.md
+      - How a run ends: docs/contract.md
       - When something fails: docs/failures.md
       - Security: SECURITY.md
       - How it works: docs/method.md

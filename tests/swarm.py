@@ -27,11 +27,11 @@ from typing import Any, Literal
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from atoll.core.effects import Effect, Merge
-from atoll.core.events import StopAsked
+from atoll.core.events import Listed, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import TRAINING
 from atoll.core.plans import Plan
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer import progress
 from atoll.core.syncer.weights import term_of
@@ -476,6 +476,8 @@ def expect_end(world: World) -> None:
         if world.clock.now_s > until_s:
             raise Violation(f"the run doesn't end: {world.syncer.core.status()}")
         world.run_for(5.0)
+        if world.syncer.core.state.phase == SUSPENDED:  # the faults have cost it its last work
+            world.syncer.tell(Listed((*world.learners,)))
         for node in world.learners.values():
             node.revive()
 

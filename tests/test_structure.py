@@ -109,13 +109,15 @@ def test_private_name_in_an_adapter_is_found(code: str) -> None:
 
 
 def test_only_the_hooks_import_the_guesses() -> None:
-    def imports_guesses(path: Path) -> bool:
-        return any(
-            name.startswith("atoll.guess") for _, name in rules.imported_modules(parse(path))
-        )
-
-    users = {rules.package_of(path, SOURCE) for path in sources() if imports_guesses(path)}
-    assert {package for package in users if package} == {"auto", "guess"}
+    """The launcher also reads the sites' commands: a site in a queue can't say what data it has."""
+    imports = {
+        (rules.package_of(path, SOURCE), ".".join(name.split(".")[:3]))
+        for path in sources()
+        for _, name in rules.imported_modules(parse(path))
+        if name.startswith("atoll.guess")
+    }
+    others = {(user, name) for user, name in imports if user and user not in ("auto", "guess")}
+    assert others == {("launch", "atoll.guess.command")}
 
 
 def test_modules_import_each_other_in_no_circle() -> None:

@@ -28,7 +28,7 @@ from own_data.tasks import Classifier, Mlp
 ROWS: tuple[tuple[str, type[Classifier], tuple[int, ...], Case, int, str], ...] = (
     ("extra", Classifier, (4, 4), "late", 400, "own"),
     ("extra", Mlp, (5, 5), "late", 400, "own"),
-    ("keeps_half", Classifier, (4, 4), "later", 100, "auto"),
+    ("is_half_reached", Classifier, (4, 4), "later", 100, "auto"),
 )
 """The function to switch off, the task, each site's classes, the case, the run's length, and its
 setting `data`. A run only grows for a late site whose data is declared."""

@@ -38,7 +38,7 @@ def test_stopped_run_is_finished_in_its_folder_too(
     for words in (("down", "--only-stop"), ("watch",)):
         assert command(*words, folder.root) == 0
         said = capsys.readouterr().out
-        assert f"run '{RUN}' finished: " in said and " of 1.0 B tokens merged (" in said
+        assert f"run '{RUN}' incomplete: " in said and " of 1.0 B tokens merged (" in said
         assert f"next: atoll export {folder.root} --out model" in said
         assert "refused" not in said
     assert command("down", "--only-stop", folder.invite) == 1

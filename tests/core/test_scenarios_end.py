@@ -15,11 +15,11 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.syncer import ending
 from atoll.core.syncer.causes import causes_of
-from atoll.core.syncer.length import ALL_TRAINED
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+from atoll.core.syncer.verdict import ALL_TRAINED
 from atoll.simulator.jobs import PlayedJob, TrainingJob
 from atoll.simulator.network import Island, Link
-from pair import HandSyncer, calls_in, news_in, of, sail
+from pair import STEP_TOKENS, HandSyncer, calls_in, news_in, of, sail
 
 GIGABIT = Link(0.04, up_bytes_s=125e6, down_bytes_s=125e6)
 
@@ -112,7 +112,7 @@ def test_work_of_a_site_that_dies_is_made_up_for() -> None:
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_site_that_dies_with_its_last_work_is_reported(is_restarted: bool) -> None:
+def test_site_that_dies_with_its_last_work_is_made_up_for(is_restarted: bool) -> None:
     played = job(site(), site(), steps=30, params=2 * 10**9)
     world, state = played.world, played.world.syncer.core.state
     world.run_until(lambda: any(fragment.final for fragment in state.fragments), 1e6)
@@ -121,9 +121,8 @@ def test_site_that_dies_with_its_last_work_is_reported(is_restarted: bool) -> No
         world.clock.after(5.0, world.learners["b"].start)
     died_s = world.clock.now_s
     play_until(played, ENDED)
-    missing = 30 - world.syncer.core.status()["merged_steps"]
-    assert missing > 0 and f"but {missing} of its 30 steps" in state.why and "lost: b" in state.why
-    assert world.clock.now_s - died_s < (60 if is_restarted else 180)
+    assert state.outcome == "complete" and world.syncer.core.status()["merged_steps"] >= 30
+    assert world.clock.now_s - died_s < (90 if is_restarted else 210)
     assert has_all_work_of(played, "a")
 
 
@@ -279,3 +278,24 @@ def test_site_whose_pseudo_gradient_missed_its_round_leaves_without_waiting_for_
     run.until(lambda: any("c" in fragment.fallback for fragment in run.syncer.state.fragments))
     run["c"].leave()
     assert run.go(1.0)["c"].over_code == "left"
+
+
+def test_run_whose_last_work_never_arrives_is_suspended_until_it_does() -> None:
+    run = {"budget_tokens": 3 * STEP_TOKENS, "max_away_s": 60.0}
+    syncer = HandSyncer("a", run=run, busy_after_steps=3)
+    state = syncer.core.state
+    syncer.steps(3)
+    for _ in range(10):
+        syncer.say("a", steps_ahead=0, step_age_s=syncer.now_s - 3)
+        syncer.wait(1000)
+    assert state.outcome == "suspended" and "Check their links" in state.why
+    syncer.leave("a")
+    syncer(ev.Listed(("a",)))
+    syncer.join("a")
+    syncer.say("a", backlog=1)  # it downloads the model
+    syncer.say("a", backlog=0)
+    syncer.steps(3)
+    syncer.say("a", steps_ahead=0)
+    syncer.arrive("a")
+    syncer.merge()
+    assert syncer.core.state.outcome == "complete"

@@ -276,7 +276,8 @@ def test_last_rounds_end_at_their_deadline_without_a_frozen_learner() -> None:
     run = sail([1.0, 1.0], K=2, run={"budget_tokens": 10_000})
     run.until(lambda: run.syncer.state.phase == "finishing", 200.0)
     run["b"].freeze(10_000.0)
-    run.until(lambda: run.syncer.state.phase == "ended", 140.0)
+    run.until(lambda: run.syncer.state.phase != "finishing", 140.0)
+    run.until(lambda: run.syncer.state.outcome == "suspended", 3600.0)  # K = 2 needs b
 
 
 def test_pseudo_gradient_for_an_open_round_can_be_the_last_one() -> None:

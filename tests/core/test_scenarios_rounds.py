@@ -862,7 +862,7 @@ def test_returning_learner_does_not_delay_a_round_with_a_quorum() -> None:
 
 
 def test_huge_token_count_without_a_pseudo_gradient_does_not_change_the_scale() -> None:
-    syncer = HandSyncer("a", "b", "c")
+    syncer = HandSyncer("a", "b", "c", run={"budget_tokens": 10**15})
     syncer.steps(4)
     syncer.stepped("c", 5, 10**12)
     syncer.arrive("a")

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -16,11 +16,12 @@ import warm
 from atoll.core.reasons import ENDED
 from atoll.launch import down
 from atoll.launch.found_run import FoundRun
-from atoll.node import keeper, supervisor
+from atoll.node import endings, keeper, supervisor
 from atoll.node.activity import OutputWatch
 from atoll.node.part import Part, PartState
 from atoll.node.restarts import Restarts
 from atoll.node.state import NodeState, StateFile
+from atoll.node.watchdog import Watchdog
 from atoll.runs.run_folder import RunFolder
 from atoll.runs.sites import SiteTable
 from atoll.runs.watcher import Poll
@@ -92,7 +93,7 @@ def test_supervisor_reports_a_command_that_has_gone_quiet(
         command=lambda: supervisor.CommandLine(
             [sys.executable, "-I", "-c", waits], {}, 0.0, start_s=60
         ),
-        ended=lambda attempt: supervisor.ExitReason(attempt.status, ""),
+        ended=lambda attempt: endings.ExitReason(attempt.status, ""),
     )
     assert supervisor.Supervisor(job, Restarts(False), StateFile(tmp_path)).run().code == 0
 
@@ -116,23 +117,15 @@ def test_quiet_command_is_stopped_an_hour_after_the_end(
     assert clock.now_s == pytest.approx(stopped_s, abs=keeper.POLL_S)
 
 
-def test_frozen_command_is_stopped_once_the_run_has_missed_it_for_long(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def poll() -> Poll:
-        return Poll({"phase": "training", "missing": ["a"] * (clock.now_s > 1000)})
-
-    report = StateFile()
-    report.update(stage="running")
-    clock = Clock(lambda now_s: report.update(has_learner=not 2000 < now_s < 2100))  # a restart
-    monkeypatch.setattr(keeper, "time", clock)
-    part = Part("reef", SiteTable("a"), max_alone_s=1800)
-    watcher, told = SimpleNamespace(poll=poll, invite=None), []
-    monkeypatch.setattr(keeper, "tell_given_up", lambda _, name: told.append(name))
-    assert keeper._await_reason_to_stop(
-        part, cast(Any, watcher), report, Path()
-    ).code == 2 and told == ["a"]
-    assert clock.now_s == pytest.approx(3900, abs=keeper.POLL_S)
+def test_frozen_command_is_stopped_once_the_run_has_missed_it_for_long() -> None:
+    watchdog = Watchdog(Part("reef", SiteTable("a"), max_alone_s=1800), 0.0)
+    for now_s in range(0, 5000, 10):
+        poll = Poll({"phase": "training", "missing": ["a"] * (now_s > 1000)})
+        node = NodeState(stage="running", has_learner=not 2000 < now_s < 2100)  # a restart
+        if reason := watchdog.tick(poll, node, now_s):
+            break
+    assert reason is not None and reason.code == 2
+    assert now_s == 3900
 
 
 def test_down_waits_for_a_site_that_saves_long_after_the_syncer_has_exited(

@@ -9,10 +9,10 @@ import pytest
 from atoll.launch.core import (
     ANSWER_S,
     CUT_OFF_S,
+    EXIT_CODES,
     SILENT_S,
     Action,
     Answers,
-    EndRun,
     Fail,
     LaunchCore,
     Show,
@@ -27,6 +27,7 @@ RUNNING = PartState("running", node=NodeState("running", has_stepped=True))
 LOADING = PartState("running", node=NodeState("starting"))
 OVER = RUNNING._replace(phase="over")
 FAILED = RUNNING._replace(phase="failed")
+SENT_HOME = PartState("failed", node=NodeState("running", has_stepped=True, is_sent_home=True))
 PLACES = {"syncer": "here", "a": "here", "b": "ssh://box"}
 
 
@@ -55,7 +56,9 @@ class Up:
 
 def status(phase: str = "training", *stepped: str, **more: Any) -> Any:
     learners = {name: {"process": "new", "step": 1} for name in stepped}
-    return {"phase": phase, "learners": learners, "health": {"why": ""}, **more}
+    outcome = {"ended": "complete", "suspended": "suspended"}.get(phase)
+    usual = {"epoch": 1, "finished": [], "given_up": [], "outcome": outcome}
+    return {"phase": phase, "learners": learners, "health": {"why": ""}, **usual, **more}
 
 
 def test_only_parts_that_are_not_running_as_wanted_are_due() -> None:
@@ -99,9 +102,17 @@ def test_site_that_cannot_start_ends_the_command(state: PartState) -> None:
 
 def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on() -> None:
     up = Up("following")
-    actions = up.see(1, status(missing=["b"]), b=FAILED)
+    actions = up.see(1, status(), b=FAILED)
     assert actions == [ToPart("show_failure", "b"), ToPart("give_up", "b")]
-    assert up.see(1, status(missing=["b"])) == []
+    assert up.see(1, status()) == []
+
+
+def test_every_crash_is_shown() -> None:
+    up = Up("following")
+    for num_crashes in (1, 2):
+        state = PartState("running", node=NodeState("restarting", num_crashes=num_crashes))
+        assert up.see(1, status(), b=state) == [ToPart("show_crash", "b")]
+        assert up.see(1, status()) == []
 
 
 def test_end_is_judged_by_a_status_that_is_newer_than_the_last_sites_end() -> None:
@@ -113,13 +124,50 @@ def test_end_is_judged_by_a_status_that_is_newer_than_the_last_sites_end() -> No
 
 
 @pytest.mark.parametrize(
-    ("state", "phase", "kind"),
-    [(OVER, "training", EndRun), (FAILED, "training", Fail), (FAILED, "ended", Fail)],
+    ("state", "last", "code"),
+    [
+        (OVER, status("ended"), 0),
+        (OVER, status("ended", outcome="incomplete"), 4),
+        (SENT_HOME, status("ended"), 0),
+        (SENT_HOME, status("suspended"), 3),
+        (PartState("waiting"), status("suspended"), 3),
+        (PartState("stopped"), status(), 3),
+    ],
 )
-def test_run_without_sites_is_ended_or_has_failed(state: PartState, phase: str, kind: type) -> None:
+def test_exit_code_is_the_runs_outcome(state: PartState, last: Any, code: int) -> None:
     up = Up("following")
-    up.see(1, status(), a=state, b=state)
-    assert isinstance(up.see(1, status(phase))[0], kind)
+    for _ in range(2):
+        actions = up.see(1, last, a=state, b=state)
+    assert up.core.stage == "over" and EXIT_CODES[up.core.outcome] == code
+    assert not any(isinstance(action, Fail) for action in actions)
+
+
+def test_run_that_is_over_without_a_status_is_not_called_complete() -> None:
+    up = Up("following")
+    for _ in range(2):
+        up.see(1, a=OVER, b=OVER, syncer=OVER)
+    assert up.core.stage == "over" and EXIT_CODES[up.core.outcome] != 0
+
+
+def test_complete_run_is_an_error_if_every_command_has_failed() -> None:
+    up = Up("following")
+    up.see(1, status(), a=FAILED, b=FAILED)
+    assert isinstance(up.see(1, status("ended"))[0], Fail)
+
+
+def test_syncer_is_told_of_a_loop_that_has_ended_while_it_was_away() -> None:
+    up = Up("following")
+    done = PartState("over", node=NodeState("running", has_stepped=True, finished_steps=9))
+    assert up.see(1, status(finished=["b"]), a=done, b=done) == [ToPart("finish", "a")]
+    assert up.see(1, status(finished=["a", "b"])) == [] and up.core.stage == "following"
+
+
+def test_finished_site_starts_again_if_no_other_is_left_to_train_the_rest() -> None:
+    core = Up("syncer").core
+    core.states = {name: PartState("over", part.stamp) for name, part in core.parts.items()}
+    assert core.due() == []
+    core.states["syncer"] = core.states["syncer"]._replace(phase="running")
+    assert [part.name for part in core.due()] == ["a", "b"]
 
 
 def test_late_site_is_stopped_after_the_end_but_not_because_of_old_news() -> None:

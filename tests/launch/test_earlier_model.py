@@ -15,6 +15,7 @@ from atoll.launch.earlier_model import (
     leave_note,
     note_new_start,
 )
+from atoll.observe.account import Account
 from atoll.protocol.model_files import ModelFiles
 from atoll.runs.parameters import Parameters
 from runs.test_site_copy import LAYOUT
@@ -31,7 +32,7 @@ def fetched_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(model).mkdir(parents=True)
         Path(output).mkdir()
         parameters = Parameters(run, LAYOUT, {}, (), "syncer", ModelFiles())
-        Path(output, RECEIPT).write_text(leave_note(Path(model), parameters, "", ["id"]))
+        Path(output, RECEIPT).write_text(leave_note(Path(model), parameters, "", ["id"], Account()))
 
 
 def test_newest_model_of_the_run_is_found() -> None:

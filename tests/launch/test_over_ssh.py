@@ -165,7 +165,7 @@ def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
 
     Path("train.py").write_text(TRAINER)
     code, said = up(steps=100_000, patience=2)
-    assert code == 0 and "the training has finished at every site" in said
+    assert code == 0 and "run 'reef' finished" in said
     assert "warns: the Trainer stopped" in said
 
     code, said = up(steps=100, patience=0)
@@ -232,7 +232,7 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
         run = onlooker.run
         assert command("down", "reef", "--only-stop") == 0
         until(lambda: not run.state_now("syncer", run.syncer_on).is_active, "the syncer's exit", 60)
-        assert onlooker.poll().status["health"]["state"] == "finished"
+        assert onlooker.poll().status["health"]["state"] == "incomplete"
     assert command("down", "reef") == 0
 
 

@@ -373,9 +373,9 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
     fails = "    if (count := globals().get('count', 0) + 1) == 500: exit('no such label')\n"
     Path("train.py").write_text(Path("train.py").read_text() + fails)
     up = ("up", "--name", "reef", "--steps", 10**6, "--site", "here", "--", "python", "train.py")
-    assert command(*up) == 2
+    assert command(*up) == 3
     said = " ".join(capsys.readouterr().err.split())
-    assert "here has crashed" in said and "| no such label" in said and "run isn't over" in said
+    assert "here has crashed" in said and "| no such label" in said and "Fix the error" in said
     assert command("down", "reef") == 0
 
 
@@ -434,8 +434,18 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
 def test_site_that_is_too_small_does_not_keep_the_other_from_saving_the_model(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    """The other pauses until it is given up. Otherwise much of so short a run would be missing."""
     script = script_with_loader(500)
-    fails = "    if step == 3 and os.environ['ATOLL_NAME'] == 'here-2': raise MemoryError\n"
+    fails = """\
+    if step == 3 and os.environ["ATOLL_NAME"] == "here-2":
+        print(end="x", file=open("crashes", "a"), flush=True)
+        raise MemoryError
+    time.sleep(0.5 if step < 4 else 0)  # slices are dealt a second ahead
+    if step == 3:
+        while open("crashes", "a+").tell() < 2:
+            time.sleep(0.1)
+        time.sleep(10)
+"""
     Path("train.py").write_text(f"{script}{fails}torch.save(model.state_dict(), 'last.pt')")
     up = ("up", "--name", "reef", "--site", "here", "--site", "here")
     assert command(*up, "--", "python", "train.py") == 0
@@ -475,7 +485,7 @@ with atoll.join(model) as learner:
 
 
 @pytest.mark.parametrize("says", ["has taken no step", "has skipped its last"])
-def test_run_whose_steps_do_not_count_ends_with_an_error_and_a_model(
+def test_run_whose_steps_do_not_count_is_suspended_with_a_model(
     says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     script = Path("train.py").read_text()
@@ -485,10 +495,10 @@ def test_run_whose_steps_do_not_count_ends_with_an_error_and_a_model(
     )
     file = FILE.replace("[launch]", "patience_s = 20\n[launch]")
     Path("reef.toml").write_text(file + SITE.format("ann"))
-    assert command("up", "reef.toml") == 2
+    assert command("up", "reef.toml") == 3
     assert f"reaching the model: ann {says}" in " ".join(capsys.readouterr().err.split())
     assert command("down", "reef") == 0
-    assert "run 'reef' failed" in capsys.readouterr().out and error_of_model() < 0.1
+    assert "0% of the run's training" in capsys.readouterr().out and error_of_model() < 0.1
 
 
 def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
@@ -511,22 +521,28 @@ def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
 
 
 @pytest.mark.parametrize(
-    ("launcher", "ending", "num_starts"),
+    ("launcher", "ending", "num_starts", "codes"),
     [
-        ("python", "try: {}[0]\nexcept KeyError as error: raise OSError from error", 1),
-        ("torchrun --nproc-per-node 2", "assert os.environ['RANK'] != '0'", 1),
-        ("python", "    assert step < 40", 2),
-        ("python", "    step < 40 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)", 3),
+        ("python", "try: {}[0]\nexcept KeyError as error: raise OSError from error", 1, {2}),
+        # Its last round can't be sent, which may be more than 5% of so short a run.
+        ("torchrun --nproc-per-node 2", "assert os.environ['RANK'] != '0'", 1, {2, 3}),
+        ("python", "    assert step < 40", 2, {2}),
+        (
+            "python",
+            "    step < 40 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)",
+            3,
+            {0},
+        ),
     ],
     ids=["after the loop", "after the loop, two processes", "at one step", "kills"],
 )
 def test_training_is_only_repeated_if_that_may_help(
-    launcher: str, ending: str, num_starts: int
+    launcher: str, ending: str, num_starts: int, codes: set[int]
 ) -> None:
     note = "print(end='x', file=open('starts', 'a'), flush=True)"
     notes = f"\nif os.environ.get('RANK', '0') == '0': {note}\ntorch.manual_seed"
     script = script_with_loader(60).replace("\ntorch.manual_seed", notes, 1)
     Path("train.py").write_text(script + ending)
     code = command("up", "--name", "reef", "--site", "here", "--", *launcher.split(), "train.py")
-    assert (len(Path("starts").read_text()), code) == (num_starts, 0 if "kill" in ending else 2)
+    assert len(Path("starts").read_text()) == num_starts and code in codes
     assert command("down", "reef") == 0

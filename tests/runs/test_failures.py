@@ -250,6 +250,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "runs/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "launch/earlier_model.py": "orders the models that one machine has fetched",
         "launch/verdict.py": "shown: when a run was last heard of",
+        "launch/wanted.py": "what the machines cost between a run and its continuation",
         "launch/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",
         "syncer/driver.py": "shown: when each phase began",

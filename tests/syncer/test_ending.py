@@ -54,7 +54,7 @@ def test_only_an_operator_can_end_a_run(tmp_path: Path) -> None:
         client.leave()
         assert stop(port) == 202, "it has ended already"
     kept = load_status(blobs_of(tmp_path, RUN))
-    assert kept["health"]["state"] == "finished"
+    assert kept["health"]["state"] == "incomplete"
     assert kept["times"]["training"] <= kept["times"]["ended"]
 
 
@@ -111,9 +111,11 @@ def test_finished_run_is_still_served_and_can_get_a_larger_budget(
     command = syncer(tmp_path, settings_of(budget_tokens=150), "--linger-s", "0.1")
     with running([*command, "--new"]) as process:
         client = begun(process.ready()["port"])
-        while client.http.status()["phase"] == "training":
-            client.train(1)
-            client.listen(0.2)
+        client.train(2)
+        client.say(steps_ahead=0)
+        merger = Merger(client)
+        for _ in client.layout.tiles:
+            merger.round()
         client.await_phase(ENDED)
         client.leave()
         assert process.code() == 0

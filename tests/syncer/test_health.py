@@ -184,7 +184,8 @@ def test_run_with_fewer_sites_is_healthy_with_a_remark() -> None:
 
 
 def test_ended_run_is_finished_despite_other_reasons() -> None:
-    found = Health(PROTOCOL).judge(0.0, status(9, 50_000, phase="ended", waiting="x", trouble="x"))
+    ended = status(9, 50_000, phase="ended", outcome="complete", waiting="x", trouble="x")
+    found = Health(PROTOCOL).judge(0.0, ended)
     assert (found["state"], found["why"], found["progress"]) == ("finished", "enough", 0.5)
 
 

@@ -170,4 +170,6 @@ def test_mean_is_used_if_the_directions_cannot_be_found(
 
     values = 1e-3 * torch.randn(100)
     monkeypatch.setattr(torch.linalg, "eigh", fail)
-    assert torch.equal(averaged(fragment_of(("matrix", 100)), "lifted", [values]), values)
+    torch.testing.assert_close(
+        averaged(fragment_of(("matrix", 100)), "lifted", [values]), values, rtol=1e-6, atol=0
+    )

@@ -66,7 +66,7 @@ class _GuessedSite(Site):
     def _warn_if_crashed(self) -> None:
         error = getattr(sys, "last_value", None)
         is_scripts = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
-        if self._dealer.has_sliced and is_scripts:
+        if self._dealer.slicer.has_sliced and is_scripts:
             log.warning(CRASHED)
 
     def _counted_tokens(self) -> int:

@@ -13,11 +13,13 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import torch
 from torch import nn
 
+from atoll.core.outcomes import RunEnded
 from atoll.guess.script_loop import ScriptLoop
 from atoll.jobs.final_model import await_end, install_final_model
 from atoll.jobs.own_files import warn_if_shared
@@ -136,13 +138,13 @@ class LastLines:
         # An error may come from a handler for one inside the loop.
         if not all(map(self._loop.was_behind_at, _with_contexts(error))):
             return
-        site.tell("finished")
+        site.report(self._learner.part_done())
         if has_ranks:  # the others may be gone, so this one can't send its last work
-            site.tell("done")
             return
         self._learner.close()
-        await_end(self._learner, "")
-        site.tell("over")
+        with suppress(SystemExit):  # it is sent home, and is exiting anyway
+            await_end(self._learner, "")
+            site.report(RunEnded())
 
     def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")

@@ -19,6 +19,7 @@ from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.demo.report import Fault, Report
 from atoll.observe.account import account_in
 from atoll.observe.held_out import HELD_OUT
+from atoll.observe.status import is_at_rest
 from atoll.runs.progress import Progress
 
 BAR_COLUMNS = 30
@@ -74,6 +75,8 @@ class RunDisplay:
                 self._why_unknown = progress.health["why"]
                 self.console.print(Text(f"unknown: {self._why_unknown}"), soft_wrap=True)
             return
+        if progress.status.get("length") == "unknown":
+            return
         if tenths == self._tenths or (tenths == 0 and left_s is None):
             return
         self._tenths = tenths
@@ -126,7 +129,7 @@ def view(progress: Progress) -> Group:
     first.add_row(
         Text(state, style=COLOURS.get(state, "bold")),
         ProgressBar(total=1.0, completed=progress.share, width=BAR_COLUMNS),
-        f"{progress.share:4.0%}",
+        "" if progress.status.get("length") == "unknown" else f"{progress.share:4.0%}",
         "  ".join(_time_and_loss(progress)),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
@@ -137,7 +140,7 @@ def view(progress: Progress) -> Group:
 
 
 def _site_lines(progress: Progress) -> list[str]:
-    if progress.phase == "ended":
+    if is_at_rest(progress.status):
         return []
     is_known = progress.health.get("state") != "unknown"
     learners = progress.status.get("learners", {}) if is_known else {}

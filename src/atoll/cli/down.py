@@ -17,6 +17,7 @@ from atoll.core.settings import SettingsError
 from atoll.launch.down import Teardown, WantedExport, end_and_wait
 from atoll.launch.engines import engine_at
 from atoll.launch.found_run import FoundRun, found_run
+from atoll.observe.status import outcome_in
 from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at
 from atoll.runs.sites import HERE, read_sites
 from atoll.runs.watcher import Poll, watcher_at
@@ -144,6 +145,7 @@ def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bo
             {
                 "command": "down",
                 "model": str(teardown.model or ""),
+                "outcome": outcome_in(teardown.status),
                 "output": str(teardown.output or ""),
                 "kept": teardown.kept,
                 "cut_off": teardown.cut_off,
@@ -169,6 +171,7 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         print(line)
     if teardown.model:
         print(f"the model is in {teardown.model}, and verified. It is the run's last one")
+        print(f"  it has {teardown.training_in_model}")
         if teardown.is_partial:
             print(
                 "  it only has the trained tensors: see its README.md. Unless the base model is "

@@ -5,15 +5,17 @@ The syncer computes all of this and sends it as `health`. This module only forma
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 from rich.text import Text
 
 from atoll.cli.quantities import mega, short_count, short_duration
 from atoll.core.syncer.causes import enumerated
+from atoll.core.syncer.seats import ENOUGH
 from atoll.launch.engines.calls import printable
 from atoll.observe.account import account_in
-from atoll.observe.status import Status
+from atoll.observe.status import Status, is_at_rest, outcome_in
 from atoll.runs.run_folder import RUNS
 from atoll.store.places import address_of, is_bucket
 
@@ -23,7 +25,8 @@ COLOURS = {
     "degraded": "yellow",
     "unknown": "yellow",
     "stopped": "bold red",
-    "failed": "bold red",
+    "suspended": "bold red",
+    "incomplete": "bold red",
 }
 MAX_SITES = 16
 """`--json` has the others."""
@@ -33,13 +36,13 @@ def headline(status: Status) -> str:
     """The one-line summary, such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
     health = status["health"]
     text = str(health["state"])
-    if text in ("finished", "failed"):
+    if is_at_rest(status):
         return f"{text}: {summary(status)}"
     if text == "unknown":
         return f"unknown, last at {health['progress']:.0%}: {health['why']}"
     if health["state"] in ("degraded", "stopped") and health["for_s"] >= 1:
         text += f" for {short_duration(health['for_s'])}"
-    if health["state"] != "starting":
+    if health["state"] != "starting" and status.get("length") != "unknown":
         text += f", {health['progress']:.0%}"
     if health["left_s"] is not None:
         text += f", {short_duration(health['left_s'])} left"
@@ -49,21 +52,25 @@ def headline(status: Status) -> str:
 
 
 def summary(status: Status) -> str:
-    """For a run that has ended: tokens, time, and if it ended early, the reason."""
-    times = status["times"]
+    """For a run that has ended or is suspended: its count, its time, and any unusual reason."""
     merged, budget, unit = status["merged"], status["budget"], "tokens"
-    if status.get("budget_steps"):
+    if status.get("budget_steps") or status.get("merged_steps"):
         merged, budget, unit = status["merged_steps"], status["budget_steps"], "steps"
-    is_whole = merged >= budget
-    text = short_count(merged) + ("" if is_whole else f" of {short_count(budget)}")
+    length, share = status.get("length", "known"), status["health"]["progress"]
+    is_whole = merged >= budget or length == "unknown"
+    about = "about " if length == "estimated" else ""
+    text = short_count(merged) + ("" if is_whole else f" of {about}{short_count(budget)}")
     text += f" {unit} merged"
-    if status["trained"]:
-        text += f" ({share_merged(status)} of those trained)"
-    if "training" in times:
-        text += f" in {short_duration(times['ended'] - times['training'])}"
+    if length == "unknown":
+        text += " (the length is unknown)"
+    elif not is_whole:
+        text += f" ({about}{math.floor(round(100 * share, 1))}%)"
+    if took_s := account_in(status).took_s:
+        text += f" in {short_duration(took_s)}"
     if status.get("cost"):
         text += f", cost {status['cost']:.2f}"
-    return text if is_whole and not status.get("failure") else f"{text}, {status['health']['why']}"
+    is_usual = outcome_in(status) == "complete" and length == "known" and share >= ENOUGH
+    return text if is_usual else f"{text}: {status['health']['why']}"
 
 
 def summary_lines(status: Status, best: str = "") -> list[str]:
@@ -77,7 +84,13 @@ def summary_lines(status: Status, best: str = "") -> list[str]:
     rest = account.cost - sum(site.cost for site in account.sites.values())
     if 0.01 <= rest < account.cost:
         lines.append(f"traffic, other machines and times without a syncer cost {rest:.2f}")
-    lines += [account.comparison(short_duration), *data_seen(status)]
+    # What a site had trained when the syncer went away may never have been reported.
+    if status.get("trained") and not status.get("has_earlier_run"):
+        at_most = "at most " if status.get("epoch", 1) > 1 else ""
+        lines.append(f"{at_most}{share_merged(status)} of what the sites trained is in the model")
+    if outcome_in(status) == "complete" and status.get("is_work_divided"):
+        lines.append(account.comparison(short_duration))
+    lines += data_seen(status)
     lines.append(best and f"the best checkpoint is {best}")
     return [f"  {printable(line)}" for line in lines if line]
 
@@ -110,7 +123,7 @@ def data_seen(status: Status) -> list[str]:
 
 def figures(status: Status) -> list[str]:
     """Sites and merges, then work and traffic, in lines of up to 80 columns."""
-    if "tally" not in status or status["phase"] == "ended":
+    if "tally" not in status or is_at_rest(status):
         return []
     counts, merges = status["counts"], status["tally"]["merges"]
     expected = max(status["registered"], status.get("expected", 0))
@@ -126,7 +139,7 @@ def figures(status: Status) -> list[str]:
 
 def _work(status: Status) -> str:
     """How much was trained, in the run's own unit. Its "tokens" may be images, or rows."""
-    if status.get("budget_steps"):
+    if status.get("budget_steps") or status.get("length") == "unknown":
         steps = status["merged_steps"]
         share = f", {share_merged(status)} of those trained" if steps else ""
         return f"{short_count(steps)} steps merged{share}"

@@ -27,8 +27,8 @@ def part(
     if not probe:
         take_over(file.parent, 2 * LEAVE_S)
     if own.is_syncer:
-        code, why = keep_syncer(own, file.parent)
+        code, why, _ = keep_syncer(own, file.parent)
     else:
-        code, why = keep_site(own, file.parent, probe)
+        code, why, _ = keep_site(own, file.parent, probe)
     print(f"atoll: {why}", file=sys.stderr)
     raise typer.Exit(code)

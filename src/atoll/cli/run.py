@@ -69,7 +69,8 @@ def run(
     and as a best effort with any other PyTorch loop. A command that crashes is started again.
     The numbers in `{batch:N}` and `{length:N}` are divided among the sites.
 
-    Exit codes: 0 the run is over; 2 a mistake that a restart won't cure; 75 it was told to stop;
+    Exit codes: 0 the run is over; 2 a mistake that a restart won't cure, or the run is
+    suspended; 75 it was told to stop;
     1 it keeps failing, but may work later.
     """
     if not is_name(name):
@@ -91,7 +92,7 @@ def run(
         command = _divided(command, found)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
     job = SiteJob(line, found, place, name, checkpoint)
-    code, why = Supervisor(job, Restarts(may_move=True), StateFile()).run()
+    code, why, _ = Supervisor(job, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": code, "why": why})

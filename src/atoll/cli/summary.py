@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from atoll.observe.account import account_in
-from atoll.observe.status import HealthStatus, LearnerStatus
+from atoll.observe.status import HealthStatus, LearnerStatus, is_at_rest
 from atoll.runs.watcher import Poll
 
 
@@ -55,7 +55,7 @@ class RunSummary:
     """The run's name."""
     state: str
     """The [verdict](running.md#watch-it): `starting`, `healthy`, `degraded`, `stopped`, `ending`,
-    `finished`, `failed` or `unknown`."""
+    `finished`, `incomplete`, `suspended` or `unknown`."""
     why: str | None
     """The reason for it, and what to do. This is for people, and its words may change."""
     answers: bool
@@ -65,7 +65,7 @@ class RunSummary:
     syncer_epoch: int | None
     """A number that grows whenever a syncer starts."""
     progress: float | None
-    """How much of the run is trained, from 0 to 1."""
+    """How much of the run is trained, from 0 to 1, unless its length is unknown."""
     left_s: float | None
     """An estimate of the time until its end."""
     merged_steps: int | None
@@ -103,8 +103,8 @@ class RunSummary:
 
 
 def is_over(poll: Poll) -> bool:
-    """Whether the run has ended."""
-    return poll.status.get("phase") == "ended"
+    """Whether the run has ended, or is suspended."""
+    return is_at_rest(poll.status)
 
 
 def has_verdict(poll: Poll) -> bool:
@@ -119,6 +119,7 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
     if not (poll.answers or is_over(poll) or has_verdict(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
     counts, has_steps = status.get("counts", {}), bool(status.get("budget_steps"))
+    is_known = status.get("length") != "unknown"
     run = RunSummary(
         run=name,
         state=health.get("state", "unknown"),
@@ -126,10 +127,10 @@ def summary(poll: Poll, name: str) -> dict[str, Any]:
         answers=poll.answers,
         silent_s=round(poll.silent_s, 1),
         syncer_epoch=status.get("epoch"),
-        progress=health.get("progress"),
+        progress=health.get("progress") if is_known else None,
         left_s=health.get("left_s"),
-        merged_steps=status["merged_steps"] if has_steps else None,
-        budget_steps=status["budget_steps"] if has_steps else None,
+        merged_steps=status["merged_steps"] if has_steps or not is_known else None,
+        budget_steps=status["budget_steps"] if has_steps and is_known else None,
         trained_tokens=status.get("trained"),
         merged_tokens=status.get("merged"),
         tokens_per_s=health.get("tokens_per_s"),

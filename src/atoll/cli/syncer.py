@@ -14,7 +14,7 @@ import typer
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import Served, log_to_stderr
 from atoll.core.settings import SettingsError
-from atoll.observe.status import Status, load_status
+from atoll.observe.status import Status, is_at_rest, load_status
 from atoll.protocol import site
 from atoll.protocol.addresses import parse_address, refuse_plain_listener
 from atoll.runs.run_file import ignored_changes
@@ -56,7 +56,7 @@ def syncer(
     `atoll init --standby HOST`.
     """
     site.tell("joining")  # under `atoll up`, this makes it stop if its supervisor dies
-    from atoll.syncer.main import FAILED, STOPPED, SyncerProcess  # deferred: torch takes seconds
+    from atoll.syncer.main import STOPPED, SyncerProcess  # deferred: torch takes seconds
 
     log_to_stderr("info")
     if run_file.is_dir():
@@ -96,13 +96,12 @@ def syncer(
     kept = Status()
     with suppress(StoreError):  # the exit code matters more than the last line
         kept = load_status(folder.blobs())
-    if kept.get("phase") == "ended" and not as_json:
+    if is_at_rest(kept) and not as_json:
         lines = [f"run {run.name!r} {headline(kept)}", *summary_lines(kept), next_step(folder.root)]
         print(*lines, sep="\n", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
-    has_failed = kept.get("phase") == "ended" and kept.get("failure")
-    raise typer.Exit(FAILED if has_failed and code == STOPPED else code)
+    raise typer.Exit(code)
 
 
 def _file_in(folder: RunFolder) -> Path:

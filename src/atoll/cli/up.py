@@ -25,7 +25,10 @@ from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.core.settings import SettingsError
-from atoll.launch.advice import REPEAT
+from atoll.core.syncer.state import Outcome
+from atoll.core.syncer.verdict import TO_CONTINUE
+from atoll.launch.advice import REPEAT, under_up
+from atoll.launch.core import EXIT_CODES
 from atoll.launch.down import WantedExport
 from atoll.launch.earlier_model import NOTE, last_fetched, note_new_start
 from atoll.launch.engines import kind_of
@@ -38,6 +41,7 @@ from atoll.launch.survey import Survey
 from atoll.launch.up import Launch
 from atoll.launch.verdict import best_checkpoint
 from atoll.launch.wanted import Wanted
+from atoll.observe.status import is_at_rest, outcome_in
 from atoll.runs.progress import Progress
 from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
 from atoll.runs.sites import HERE, SitesFile, read_sites, sites_in
@@ -142,6 +146,9 @@ def up(
     and --new. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
     `atoll down` fetches the model, and the files that the sites have written. After that,
     --continue goes on from the fetched model.
+
+    Exit codes: 0 the run is complete, or --detach has started it; 3 it is suspended, and repeating
+    the command continues it; 4 it has ended, but is incomplete; 1 and 2 errors.
     """
     launch: dict[str, Any] = {"setup": setup, "secrets": secrets, "image": image, "at": at}
     launch["wait_for_optimizer"] = wait_for_optimizer
@@ -207,7 +214,11 @@ def up(
         _confirm_rescue(error)
         launched = Launch(replace(launched.wanted, may_lose_log=True))
         _show(launched, as_json, opens)
-    _print_result(launched, as_json)
+    core = launched.core
+    outcome = core.outcome or outcome_in(core.status)
+    _print_result(launched, outcome, as_json)
+    if outcome or core.has_ended:
+        raise typer.Exit(EXIT_CODES[outcome])
 
 
 def _show(launched: Launch, as_json: bool, opens: bool) -> None:
@@ -226,7 +237,7 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
         raise
 
 
-def _print_result(launched: Launch, as_json: bool) -> None:
+def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> None:
     file, status = launched.wanted.file, launched.progress.status
     if as_json:
         states = {name: state.phase for name, state in launched.core.states.items()}
@@ -234,17 +245,34 @@ def _print_result(launched: Launch, as_json: bool) -> None:
             "command": "up",
             "run": file.name,
             "over": launched.core.has_ended,
+            "outcome": outcome,
             "parts": states,
         }
         print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
+    elif outcome == "suspended":
+        why = f"is suspended: no site is left. See `atoll logs {file.name} SITE`. {TO_CONTINUE}"
+        if is_at_rest(status):
+            why = headline(status)
+        print(f"run {file.name!r} {under_up(why, launched.wanted.repeat)}")
+        print(
+            *summary_lines(status),
+            f"to end it with the model that it has: {_down(launched)}",
+            sep="\n",
+        )
+        _warn_of_rented(launched)
     elif launched.core.has_ended:
-        has_status = status.get("phase") == "ended"
-        print(f"run {file.name!r} {headline(status) if has_status else 'is over'}")
+        unknown = "is over, but its last status can't be read, so it may be incomplete"
+        print(f"run {file.name!r} {headline(status) if outcome else unknown}")
         best = best_checkpoint(launched.core.states)
         for line in summary_lines(status, f"{best[1]} at {best[0]}" if best else ""):
             print(line)
+        sites = launched.core.sites.items()
+        _warn_of_cut_off(
+            name
+            for name, site in sites
+            if site.is_cut_off and (launched.was_over or site.node.is_sent_home)
+        )
         if launched.was_over:
-            _warn_of_cut_off(name for name, site in launched.core.sites.items() if site.is_cut_off)
             print(
                 "it was already over, so nothing was trained. To train again, as after an "
                 "edit, add --new. With a larger length, --continue trains its model on"
@@ -252,6 +280,12 @@ def _print_result(launched: Launch, as_json: bool) -> None:
         print(f"next: {_down(launched)}")
     else:
         print(f"run {file.name!r} is up; {_next(launched)}")
+
+
+def _warn_of_rented(launched: Launch) -> None:
+    places = dict.fromkeys(part.table.on for part in launched.core.parts.values())
+    if rented := [on for on in places if on != HERE and launched.places[on].is_always_paid]:
+        print(f"Atoll can't switch off {', '.join(rented)}, so they may still cost money")
 
 
 def _warn_of_cut_off(sites: Iterable[str]) -> None:

@@ -33,7 +33,9 @@ SMALL_SLICES = (
     "Layers such as BatchNorm only see the slice: with 8 rows, a model has lost up to a quarter "
     "of its gain"
 )
-NOT_COUNTED = "Atoll can't count its steps, and shows 0%. If it never ends, it needs --steps"
+NOT_COUNTED = (
+    "Atoll can't count its steps, so its length is unknown. If it never ends, it needs --steps"
+)
 TO_CORRECT = "If that is wrong, use `atoll up --job KEY=VALUE`, or [job] in a run file"
 FIXED_PARTS: Mapping[BatchRule, str] = {
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",

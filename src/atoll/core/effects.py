@@ -45,9 +45,21 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
+class Credit:
+    """What a merge adds to a seat's count (`syncer/ledger.py`), in the unit of the run's length.
+    `position` is how far the merged steps of a sliced loop reach.
+    """
+
+    seat: int
+    work: float
+    position: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class MergeTerm:
     """A pseudo-gradient as part of a merge, with its weight and the factor that it is scaled by.
     `counts` is the part of its steps that counts (see `syncer/shares.py`). The `scale` includes it.
+    A guest's work has no `credit`.
     """
 
     pseudo_gradient: PseudoGradient
@@ -55,6 +67,7 @@ class MergeTerm:
     scale: float
     is_guest: bool = False
     counts: float = 1.0
+    credit: Credit | None = None
 
     @property
     def learner(self) -> str:

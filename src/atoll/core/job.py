@@ -11,7 +11,7 @@ of 8, an accumulation of 4 and 100 steps:
     4       1              8                400
 
 The syncer adds what changes while the run goes on: the factor for the learning rate
-(`syncer/scaling.py`), a loop's slice (`syncer/loops.py`), and the rows (`syncer/leases.py`).
+(`syncer/scaling.py`), a loop's slice (`syncer/slices.py`), and the rows (`syncer/leases.py`).
 """
 
 from __future__ import annotations
@@ -140,6 +140,11 @@ class Job:
         else:
             steps = self.steps * (self.accumulation // accumulation)
         return min(LARGEST_BUDGET, steps)
+
+    @property
+    def global_batch_size(self) -> int:
+        """The samples in one batch of all of the site's processes; 0 if that is unknown."""
+        return self.data.batch_size * max(1, self.replicas)
 
     @property
     def total_steps(self) -> int:
@@ -275,4 +280,16 @@ class BatchSlice(NamedTuple):
         return batch[start:stop]
 
 
-WHOLE = BatchSlice()
+WHOLE, NO_SLICE = BatchSlice(), BatchSlice(0.0, 0.0)
+
+
+class Stretch(NamedTuple):
+    """A seat's slice, from one position in the run's order of samples until the next stretch.
+
+    The slice repeats every `period` samples. That is the batch size, or the smallest one if the
+    sites' batch sizes differ.
+    """
+
+    first_row: int
+    period: int
+    part: BatchSlice

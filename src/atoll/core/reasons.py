@@ -15,6 +15,9 @@ taken its name. `LIFE_OVER`: the syncer ended its life while it was still traini
 for a new one.
 """
 
+SUSPENDED = "suspended"
+"""The run has sent its sites home, and goes on when they are started again (`syncer/ending.py`)."""
+
 STALLED, HUNG = "stalled", "hung"
 """A site's work doesn't count (`syncer/stalls.py`). A restart may only cure the second."""
 

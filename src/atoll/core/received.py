@@ -1,10 +1,30 @@
 """What a site has seen its model receive. `jobs/inputs.py` observes it, and `syncer/check.py`
 compares the sites.
+
+A site sends checksums of a few *samples* of its inputs. Each is `SAMPLE_BATCHES` batches in a row,
+and they begin at batch 0, 16, 32, 64, and so on.
 """
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Sequence
 from typing import NamedTuple
+
+SAMPLE_BATCHES = 16
+"""With eight different batches, two shuffles agree by chance less than once in 40,000."""
+
+
+class Sliced(NamedTuple):
+    """How far a sliced loop has come. Positions count samples in the run's order."""
+
+    seat: int = 0
+    """The seat whose slices it trains on."""
+    position: int = 0
+    """The end of the last batch that it has trained on."""
+    drawn: int = 0
+    """The end of the last batch that its loader has prefetched."""
+    whole_steps: float = 0.0
+    """What its steps come to. Four steps on half of each batch make 2."""
 
 
 class Received(NamedTuple):
@@ -22,6 +42,19 @@ class Received(NamedTuple):
     """How far the site has read in its stream, if it has one (`syncer/seats.py`)."""
     skipped: int = 0
     """How many steps in a row a GradScaler has skipped (`syncer/stalls.py`)."""
+    sliced: Sliced | None = None
+    """None unless the loop trains on slices of its batches (`syncer/slices.py`)."""
 
 
 NOTHING = Received()
+
+
+def sample_of(batch: int) -> int | None:
+    """The first batch of the sample that has this batch, if any has."""
+    first = 0 if batch < SAMPLE_BATCHES else 1 << (batch.bit_length() - 1)
+    return first if batch < first + SAMPLE_BATCHES else None
+
+
+def is_worth_comparing(batches: Sequence[Hashable]) -> bool:
+    """Whether equal checksums would prove anything. A tiny dataset has few different batches."""
+    return 2 * len(set(batches)) >= SAMPLE_BATCHES

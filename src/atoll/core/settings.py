@@ -234,11 +234,11 @@ class RunSettings:
     `non-iid`. By default, shares follow the data's size if that is known, and are otherwise
     equal."""
     max_held_s: float = 3600.0
-    """With non-IID data, the run ends if the model has had to wait this long for a site. It is also
-    the longest that a site may take to evaluate or save, or for its first steps."""
+    """The run is suspended if its sites have waited this long for one that is missing. It is also
+    the longest that a site may evaluate, save or start without a forward pass or a step."""
     patience_s: float = 1800.0
     """A site is stopped if it has taken no step for this long, or none of its work was merged. Slow
-    steps and long rounds add to that. If no other site is training, the run ends with an error."""
+    steps and long rounds add to that. If no other site is training, the run is suspended."""
     start: StartSetting = "auto"
     """Whether the model is `new` or `pretrained`, if Atoll guesses wrong. Only read when the run
     starts."""
@@ -327,6 +327,11 @@ class RunSettings:
         weighed = total(size * count for size, count in zip(sizes, counts, strict=True))
         return weighed // total(sizes)
 
+    def share_of_fragment(self, number: int, P: int) -> float:
+        """A fragment's weight in such a mean."""
+        sizes = self.fragment_sizes or (1,) * P
+        return sizes[number] / total(sizes)
+
     def mean_over_fragments(self, amounts: Sequence[float]) -> float:
         """The same, without rounding."""
         sizes = self.fragment_sizes or (1,) * len(amounts)
@@ -346,7 +351,7 @@ class JobSettings:
     accumulation: int = 0
     """For an unedited loop: the batches in one optimizer step."""
     steps: int = 0
-    """For an unedited loop: how many optimizer steps it takes. That only shows its progress."""
+    """For an unedited loop: how many optimizer steps it takes. That is the run's length."""
     least_rows: int = 0
     """For an unedited loop: the smallest slice of a batch on which its model may train."""
 

@@ -201,6 +201,10 @@ class AtollCallback(Callback):
         if trainer.state.fn == "fit":
             self._site.pause("evaluation")
 
+    def on_validation_batch_end(self, *_: object, **__: object) -> None:
+        """A validation may take any time, as long as it goes on."""
+        self._site.keep_alive()
+
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report the results now, because no batch follows the last evaluation."""
         if trainer.state.fn == "fit" and not trainer.sanity_checking:

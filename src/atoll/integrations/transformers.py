@@ -196,6 +196,10 @@ class AtollCallback(TrainerCallback):
         if control.should_evaluate or control.should_save or may_load_best:
             self._site.pause("evaluation" if control.should_evaluate else "saving")
 
+    def on_prediction_step(self, *_: object, **__: object) -> None:
+        """An evaluation that generates text may never call the model that `watch` sees."""
+        self._site.keep_alive()
+
     def on_save(
         self, args: TrainingArguments, state: TrainerState, *_: object, **__: object
     ) -> None:

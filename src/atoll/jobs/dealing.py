@@ -1,18 +1,7 @@
 """Deals a site its share of the batches that the script's own loader would yield.
 
-All sites draw the same passes from the loader's sampler (`passes.py`). `Assignment.reading` says
-what a site takes of them:
-
-    leased   the batches that begin in its leases (`core/syncer/leases.py`)
-    sliced   its slice of every batch (`core/syncer/loops.py`)
-    own      every batch, of a pass with its own seed. So does a site without a lease or a slice
-
-A lease is a stretch of rows, so sites may have different batch sizes. With rows 32 to 47:
-
-    batches of 8     numbers 4 and 5
-    batches of 16    number 2
-
-An epoch has as many batches as before, unless the run ends it earlier (`epochs.py`).
+This finds the training loader, and reads its sampler (`passes.py`). `core/dealing.py` decides which
+of the batches the site takes.
 """
 
 from __future__ import annotations
@@ -22,8 +11,8 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
-from itertools import chain, count, islice
+from dataclasses import replace
+from itertools import islice
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -31,16 +20,19 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from atoll.core.job import WHOLE, Assignment, Job
+from atoll.core.dealing import Epochs, Hand, Slicer
+from atoll.core.job import Assignment, Job
+from atoll.core.messages import RunProgress
 from atoll.jobs import draws as hook
 from atoll.jobs.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
-from atoll.jobs.epochs import Epochs
 from atoll.jobs.loaders import inner_loader, length_of
 from atoll.jobs.passes import Passes
 from atoll.learner import Learner
-from atoll.learner.data import SharedRows, reserve_for
+from atoll.learner.data import reserve_for
 
 PREFETCHED_STEPS = 2
+WHOLE_STEPS = 2
+"""An unedited loop's first batches stay whole, to see later whether its slices are smaller."""
 
 
 class Dealer:
@@ -50,30 +42,38 @@ class Dealer:
 
     def __init__(self, learner: Learner, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
-        self._hands = WeakKeyDictionary[DataLoader[Any], _Hand]()
+        self._hands = WeakKeyDictionary[DataLoader[Any], Hand]()
         self._main: DataLoader[Any] | None = None
         """The loader that the job is about. Any other gets an order of this site's own."""
         self._models: Sequence[nn.Module] = ()
         self._modes: list[bool] = []
         """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
-        self._stepped_s = self._num_steps = 0.0
+        self._stepped_s = 0.0
         self._rank_seed: int | None = None
-        self._turns = count()
         self._num_adopted = Counter[int]()
         """By length. Two loaders of one length need different orders."""
         self.num_prefetched = 0
         """How many batches the loop may have drawn before it was followed."""
-        self.has_sliced = False
-        self.epochs = Epochs(learner, job, assignment)
-        self.turn = 0
-        """The pass of the latest lease."""
+        self.slicer = Slicer(job, self._heard)
+        has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
+        self.epochs = Epochs(job, assignment, self._heard, has_own_epochs, learner.progress)
         self._changes = ExitStack()
         hook.install()
         hook.dealers[:] = [self]
 
+    def _heard(self) -> RunProgress:
+        return self._learner.heard
+
+    @property
+    def turn(self) -> int:
+        """The pass of the latest lease."""
+        hand = None if self._main is None else self._hands.get(self._main)
+        return hand.turn if hand else 0
+
     def share(self, loader: DataLoader[Any]) -> None:
         """Deal this loader's batches from now on, in place of any earlier one's."""
         self._main = loader = inner_loader(loader)
+        self.slicer.num_prefetched = num_prefetched(loader)
         if self._rank_seed is None:
             self._rank_seed = self._seed_of_rank(own_sampler(loader))
         self._adopt(loader)
@@ -84,6 +84,7 @@ class Dealer:
         read = [draws for draws in read_draws() if not is_stream(draws.loader)]
         ahead = [num_prefetched(draws.loader) for draws in read_draws()]
         self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
+        self.slicer.num_whole_steps = WHOLE_STEPS
         self._rank_seed = self._seed_of_rank(read[-1].own if read else ())
         # Of several processes, the first may be the only one that reads.
         if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
@@ -92,8 +93,7 @@ class Dealer:
     def stepped(self) -> None:
         """A loop may read several loaders, or make a new one for each epoch or shard."""
         since_s, self._stepped_s = self._stepped_s, time.monotonic()
-        self._num_steps += 1
-        self.epochs.stepped()
+        self.epochs.stepped(self._learner.progress)
         read = [draws for draws in read_draws(since_s) if not is_stream(draws.loader)]
         is_main_read = any(draws.loader is self._main and not draws.is_used_up for draws in read)
         new = [draws for draws in read if not (draws.is_used_up or self.knows(draws.loader))]
@@ -126,38 +126,9 @@ class Dealer:
     def batches(self, draws: Draws, first: int) -> Iterator[Any]:
         """See `Deals`."""
         hand = self._hands[draws.loader]
-        if hand.rows is not None:
-            return self._leased(hand, first)
-        return self._sliced(hand, first) if hand.is_sliced else hand.own_pass(first)
-
-    # ------------------------------------------------------------ the readings
-
-    def _leased(self, hand: _Hand, first: int) -> Iterator[Any]:
-        self.epochs.begin()
-        length = length_of(hand.sampler)
-        batches = islice(hand.leased, max(0, length - first) if length else None)
-        for num_drawn, batch in enumerate(batches, first + 1):
-            self.turn, is_last = hand.turn, self.epochs.ends_after(num_drawn)
-            yield batch
-            if is_last:
-                return
-
-    def _sliced(self, hand: _Hand, first: int) -> Iterator[Any]:
-        turn, learner = next(self._turns), self._learner
-        # Once a site has had a slice, it keeps the run's order, also if it is left alone.
-        own = hand.own_pass(first)
-        while not self.has_sliced and learner.heard.part == WHOLE:
-            if not (batches := list(islice(own, 1))):
-                return
-            yield from batches
-            first += 1
-        for batch in hand.common.between(turn, first, math.inf):
-            # An unedited loop's first batches stay whole, to see later whether slices are smaller.
-            if isinstance(batch, list) and self._num_steps >= 2 * bool(self._models):
-                self.has_sliced = True
-                yield learner.heard.part.of(batch, self._job.least_rows)
-            else:
-                yield batch
+        if hand.leases is not None:
+            return hand.leased_epoch(first, self.epochs)
+        return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_pass(first)
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
         learner, job, length = self._learner, self._job, length_of(loader)
@@ -170,13 +141,13 @@ class Dealer:
             rows = learner.shared_rows(job.data.num_rows, reserve)
         sampler, rank = own_sampler(loader), self._rank_seed or 0
         seat = 0 if learner.terms.has_own_data else learner.heard.seat
-        self._hands[loader] = _Hand(
-            sampler,
+        self._hands[loader] = Hand(
             common=Passes(sampler, f"{learner.run_seed}/{rank}"),
             own=Passes(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
-            start=seat * length // learner.terms.protocol.M % max(1, length),
-            rows=rows if rows is not None and rows.num_ahead else None,
+            num_batches=length_of(sampler),
             batch_rows=batch_rows,
+            start=seat * length // learner.terms.protocol.M % max(1, length),
+            leases=rows if rows is not None and rows.num_ahead else None,
             is_sliced=reading == "sliced",
         )
 
@@ -203,45 +174,3 @@ class Dealer:
         firsts = [repr(ours), repr(list(islice(sampler, 2)))]
         alike = [own for common, own in learner.exchange(firsts) if common == firsts[0]]
         return alike.index(firsts[1])
-
-
-@dataclass
-class _Hand:
-    """What a site draws from one loader."""
-
-    sampler: Any
-    common: Passes
-    own: Passes
-    start: int
-    """The batch at which its own passes begin, so that sites also differ without a shuffle."""
-    rows: SharedRows | None
-    """None unless it reads leases."""
-    batch_rows: float
-    is_sliced: bool
-    turn: int = 0
-
-    def __post_init__(self) -> None:
-        self._own_turns = count()
-        self.leased = self._read_leases()
-        """Goes on from one epoch to the next."""
-
-    def own_pass(self, first: int = 0) -> Iterator[Any]:
-        """The next pass in this site's own order, without its `first` batches."""
-        turn, start = next(self._own_turns), self.start
-        whole = chain(self.own.between(turn, start, math.inf), self.own.between(turn, 0, start))
-        return islice(whole, first, None)
-
-    def _read_leases(self) -> Iterator[Any]:
-        assert self.rows is not None
-        own: Iterator[Any] = iter(())
-        while True:
-            places = self.rows.take_lease(math.ceil(self.batch_rows))
-            if places:
-                self.turn, first = divmod(places.start, self.rows.num_rows)
-                ends = (math.ceil(row / self.batch_rows) for row in (first, first + len(places)))
-                yield from self.common.between(self.turn, *ends)
-                continue
-            batches = list(islice(own, 1)) or list(islice(own := self.own_pass(), 1))
-            if not batches:
-                return
-            yield from batches

@@ -8,8 +8,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.core.reasons import ENDED
-from atoll.learner import Learner, SiteOptions
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.learner import Learner, LearnerOverError, SiteOptions
 from atoll.learner.join import LocalModel, invite_or_default, join_with
 from atoll.learner.learning_rate import set_current
 from atoll.links.endpoint import find_invite
@@ -23,15 +23,23 @@ log = logging.getLogger("atoll.learner")
 
 def tell_loop_has_ended(learner: Learner, invite: str | Path | Invite) -> None:
     """The run ends if no other site is training. `atoll run` says this when its command ends."""
-    tell_done(_read(invite), learner.name)
+    tell_done(_read(invite), learner.name, learner.num_steps)
 
 
 def await_end(learner: Learner, invite: str | Path | Invite) -> None:
-    """Wait for the other sites' loops. The learner is closed by now."""
+    """Wait for the other sites' loops. The learner is closed by now. If the run is suspended, this
+    doesn't return, because the script would save an unfinished model.
+    """
     found = _read(invite)
     log.info("the loop has ended: waiting for the other sites, and for the final model")
-    while fetch_status(found).get("phase") != ENDED:
-        tell_done(found, learner.name)
+    while (status := fetch_status(found)).get("phase") != ENDED:
+        if status.get("phase") == SUSPENDED:
+            why = f"the run is suspended: {status['why']}"
+            if site.is_supervised():
+                site.go_home(why)
+            raise LearnerOverError(why)
+        if status and learner.name not in status["finished"]:
+            tell_done(found, learner.name, learner.num_steps)
         announce_final_loss(found, learner.name)  # so that the syncer waits for us
         time.sleep(POLL_S)
 

@@ -64,6 +64,7 @@ class Forwards:
     # Otherwise torch.compile would recompile the model for every new count.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, model: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+        self._learner.keep_alive()
         trains = torch.is_grad_enabled()
         if model.training and not trains:
             return  # part of a training step, as in a GAN

@@ -1,6 +1,6 @@
 """Observes what a model receives, without waiting for its device: rows, and a few checksums.
 
-A *sample* is `SAMPLE_BATCHES` batches in a row. Samples begin at batch 0, 16, 32, 64, and so on. A
+Checksums are taken of a few *samples* (`core/received.py`). A
 batch's checksum is worked out on its device, and read at a later step. A sample's checksum is keyed
 with a secret of the run, so it says nothing about the data to anybody else.
 
@@ -20,12 +20,10 @@ from itertools import groupby
 import torch
 from torch import Tensor
 
-from atoll.core.received import Received
+from atoll.core.received import SAMPLE_BATCHES, Received, is_worth_comparing, sample_of
 from atoll.learner.device_scalars import DeviceScalars
 from atoll.tensors.describe import is_sharded
 
-SAMPLE_BATCHES = 16
-"""With eight different batches, two shuffles agree by chance less than once in 40,000."""
 MOST_VALUES = 2**16
 """Of a larger tensor, only about so many values are used."""
 ODD = 0x2545F4914F6CDD1D
@@ -56,14 +54,14 @@ class Inputs:
             return
         self._step.append(tensors[0].shape)
         number, self._num_batches = self._num_batches, self._num_batches + 1
-        if self._key and _sample_of(number) is not None:
+        if self._key and sample_of(number) is not None:
             for place, tensor in enumerate(tensors):
                 self._sample[f"{number}/{place}"] = _checksum(tensor)
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
         """Update `received`. Returns the shape of the first input in each of the step's batches.
 
-        Samples with different `salt` never agree, as for two passes over the data.
+        Samples with different `salt` aren't compared, as for two passes over the data.
         """
         shapes, self._step = self._step, []
         self._num_steps += 1
@@ -75,26 +73,22 @@ class Inputs:
             number, salt = self._pending.pop(0)
             by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
             batches = [tuple(value for _, value in parts) for _, parts in by_batch]
-            if 2 * len(set(batches)) >= SAMPLE_BATCHES:
+            if is_worth_comparing(batches):
                 keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
-                received = received._replace(sample=number, checksum=keyed.hexdigest()[:16])
+                received = received._replace(
+                    sample=number, checksum=f"{salt}-{keyed.hexdigest()[:16]}"
+                )
         self.received = received
         return shapes
 
     def _send_whole_samples(self, salt: str) -> None:
         """Begin to copy their checksums from the device."""
-        for first, group in groupby(list(self._sample), lambda name: _sample_of(_batch_of(name))):
+        for first, group in groupby(list(self._sample), lambda name: sample_of(_batch_of(name))):
             if first is not None and first + SAMPLE_BATCHES <= self._num_batches:
                 checksums = {name: self._sample.pop(name) for name in group}
                 if self._num_steps > self.prefetched_steps:
                     self._scalars.give(checksums)
                     self._pending.append((first, salt))
-
-
-def _sample_of(batch: int) -> int | None:
-    """The first batch of the sample that has this batch, if any has."""
-    first = 0 if batch < SAMPLE_BATCHES else 1 << (batch.bit_length() - 1)
-    return first if batch < first + SAMPLE_BATCHES else None
 
 
 def _batch_of(name: str) -> int:

@@ -11,6 +11,7 @@ import sys
 from dataclasses import dataclass
 from importlib import metadata
 
+from atoll.core.outcomes import Refused
 from atoll.learner import JoinError
 from atoll.protocol import site
 
@@ -59,7 +60,7 @@ class Library:
             f"Atoll's adapter doesn't fit {self.name} {self.version}: {how}. The last version that "
             f"it was tried with is {self.last_tried}: install that one, or a newer adapter"
         )
-        site.tell("mistake", text)  # a restart won't help
+        site.report(Refused(text))  # a restart won't help
         return JoinError(text)
 
 

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader
 
 from atoll.core.job import WHOLE, Assignment, Job, assign
 from atoll.core.marks import UNMARKED, Marks, division_of, for_loop, for_trainer
+from atoll.core.outcomes import Refused
 from atoll.core.plans import Plan, Remarks
 from atoll.jobs import own_files
 from atoll.jobs.dealing import Dealer
@@ -32,7 +33,7 @@ from atoll.jobs.forwards import Forwards, num_tokens
 from atoll.jobs.inputs import Inputs
 from atoll.jobs.library import Library
 from atoll.jobs.loaders import inner_loader
-from atoll.jobs.streams import Seat, divide_stream, seat_of
+from atoll.jobs.streams import StreamSeat, divide_stream, seat_of
 from atoll.learner import JoinError, Learner, SiteOptions
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import short_traceback
@@ -153,7 +154,7 @@ class Site:
         self._plan = plan or Plan()
         self._dealer = Dealer(self.learner, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)
-        self._seats: list[Seat] = []
+        self._seats: list[StreamSeat] = []
         self._pause, self._is_over = None, False
         self._division = DivisionCheck(self._plan.job, self._marks)
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
@@ -185,11 +186,12 @@ class Site:
             seat.skip = 0
         return seat.rows_of(batches)
 
-    def _take_seat(self, batch_rows: int, num_ahead: int) -> Seat:
+    def _take_seat(self, batch_rows: int, num_ahead: int) -> StreamSeat:
         seat = seat_of(self.learner, self._plan.assignment, batch_rows, num_ahead)
         if self._num_steps:  # a new loader for another epoch
             seat.skip = 0
         self._seats.append(seat)
+        self.learner.keep_alive_by(lambda: seat.num_skipped)
         return seat
 
     def watch(self, model: nn.Module) -> None:
@@ -238,7 +240,10 @@ class Site:
         # With `share`, slices begin at once, so there is no whole step to compare with.
         is_sliced = self._finds_loader and self.learner.heard.part != WHOLE
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
-        self.learner.received = self._inputs.received._replace(stream_row=seat.row if seat else 0)
+        self._dealer.slicer.stepped()
+        self.learner.received = self._inputs.received._replace(
+            stream_row=seat.row if seat else 0, sliced=self._dealer.slicer.progress
+        )
 
     def _counted_tokens(self) -> int:
         tokens, self._tokens = self._tokens, 0
@@ -266,7 +271,7 @@ class Site:
     def _misfit(self, how: str) -> JoinError:
         if self._library is not None:
             return self._library.changed(how)
-        site.tell("mistake", how)
+        site.report(Refused(how))
         return JoinError(how)
 
     def _leave_if_told(self) -> None:
@@ -290,6 +295,13 @@ class Site:
         pause, self._pause = self._pause, None
         if pause is not None:
             pause.close()
+
+    def keep_alive(self) -> None:
+        """Call this after each batch of an evaluation, so that a long one isn't taken for a hang.
+        With `watch`, each forward pass does that.
+        """
+        if self.has_joined:
+            self.learner.keep_alive()
 
     def note_best(self, path: str, loss: Scalar) -> None:
         """Say which of the trainer's checkpoints is its best so far, for the run's summary. The

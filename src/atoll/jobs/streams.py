@@ -42,7 +42,7 @@ NEVER = 2**62
 log = logging.getLogger("atoll.learner")
 
 
-class Seat:
+class StreamSeat:
     """A site's part of a stream. It lives in shared memory if the loader has workers.
 
     `num_seats` are those that the run began with. A seat that is added while this site trains only
@@ -54,20 +54,27 @@ class Seat:
         self.start = self.skip = start
         """The row at which it begins, and how many rows it skips to get there."""
         self._num_added = len(run.added_at)
-        self.shared = torch.full((2 + MOST_ADDED,), NEVER, device="cpu")
-        """The row, whether the site has taken a step, and where seats are added."""
-        self.shared[: 2 + self._num_added] = torch.tensor([start, 0, *run.added_at], device="cpu")
+        self.shared = torch.full((3 + MOST_ADDED,), NEVER, device="cpu")
+        """The row, whether the site has stepped, the rows skipped, and where seats are added."""
+        self.shared[: 3 + self._num_added] = torch.tensor(
+            [start, 0, 0, *run.added_at], device="cpu"
+        )
 
     @property
     def row(self) -> int:
         """How many rows have been read, also in earlier lives and by prefetching."""
         return int(self.shared[0])
 
+    @property
+    def num_skipped(self) -> int:
+        """How far the site has come in skipping the rows that the run has read."""
+        return int(self.shared[2])
+
     def stepped(self, run: RunProgress) -> None:
         """Call this after each step."""
         self.shared[1] = 1
         for row in run.added_at[self._num_added :]:
-            self.shared[2 + self._num_added] = max(row, run.stream_row + self._margin)
+            self.shared[3 + self._num_added] = max(row, run.stream_row + self._margin)
             self._num_added += 1
 
     def rows_of(self, stream: Iterable[Any]) -> Iterator[Any]:
@@ -80,8 +87,9 @@ class Seat:
             held, length = [], 0
             for length, item in enumerate(stream, 1):
                 if length <= skip:
+                    shared[2] = length
                     continue
-                num_seats = self._num_seats + bisect_right(shared[2:], row)
+                num_seats = self._num_seats + bisect_right(shared[3:], row)
                 row += num_readers
                 if is_first:
                     shared[0] = row
@@ -98,7 +106,9 @@ class Seat:
                 turn, skip, num_turns = turn + 1, 0, num_turns + 1
 
 
-def seat_of(learner: Learner, assignment: Assignment, batch_rows: int, num_ahead: int) -> Seat:
+def seat_of(
+    learner: Learner, assignment: Assignment, batch_rows: int, num_ahead: int
+) -> StreamSeat:
     """For a stream of which a batch takes so many rows, and whose reader is some batches ahead."""
     run, terms = learner.heard, learner.terms
     num_seats = 1 if terms.has_own_data else terms.protocol.M
@@ -106,13 +116,13 @@ def seat_of(learner: Learner, assignment: Assignment, batch_rows: int, num_ahead
     num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
     num_ahead += MARGIN_STEPS * assignment.accumulation
     margin = num_ahead * batch_rows * (num_seats + len(run.added_at))
-    return Seat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
+    return StreamSeat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
 
 
 class OwnRowsFirst(IterableDataset[Any]):
     """A stream in this site's order. Its attributes, such as `set_epoch`, are the stream's."""
 
-    def __init__(self, stream: Any, seat: Seat, first_epoch: int) -> None:
+    def __init__(self, stream: Any, seat: StreamSeat, first_epoch: int) -> None:
         vars(self).update(_stream=stream, _seat=seat, _first_epoch=first_epoch)
         if first_epoch:
             self.set_epoch(0)
@@ -134,7 +144,7 @@ class OwnRowsFirst(IterableDataset[Any]):
         setattr(self._stream, name, value)  # a `worker_init_fn` may choose the worker's part so
 
 
-def divide_stream(loader: DataLoader[Any], seat: Seat, life: int) -> None:
+def divide_stream(loader: DataLoader[Any], seat: StreamSeat, life: int) -> None:
     """Make a loader read its stream in this site's order. `life` is new at each start."""
     owner = inner_loader(loader)
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # it deals rows to the processes

@@ -9,7 +9,7 @@ answers to the core. So the parts' states are never older than the status that c
     syncer      the syncer answers                             ends `up`
     sites       each new site has taken a step, or is queued   ends `up`, unless it had trained
     following   no site is left                                is shown, and the run goes on
-    over
+    over        `outcome` says how the run has ended
 
 A place that doesn't answer keeps the states that were last seen there.
 """
@@ -22,14 +22,14 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from atoll.core.changes import HEADING
-from atoll.core.reasons import ENDED
-from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.syncer.state import FINISHING, TRAINING, Outcome
 from atoll.launch.advice import REPEAT, under_up
 from atoll.launch.engines import USE_BUCKET
 from atoll.launch.verdict import OLD_S, UNKNOWN, as_unknown, with_mending
 from atoll.node.part import Part, PartState
 from atoll.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
-from atoll.observe.status import Status
+from atoll.observe.status import Status, outcome_in
 from atoll.runs.sites import HERE, SYNCER
 
 POLL_S = 0.25
@@ -45,6 +45,8 @@ SILENT_S = 60.0
 """How long a place may fail to answer before `up` no longer waits for its sites."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
 LOOPS_ENDED = "the training loops have ended, and the sites are finishing"
+EXIT_CODES: Mapping[Outcome | None, int] = {"complete": 0, "suspended": 3, "incomplete": 4, None: 1}
+"""For `atoll up` alone. None: the run is over, but its last status can't be read."""
 NOT_THERE = PartState("stopped")
 
 
@@ -84,16 +86,13 @@ class Fail:
 class ToPart:
     """Show something from a part's log, or tell its engine or the syncer about it."""
 
-    verb: Literal["show_start", "show_crash", "show_failure", "show_results", "stop", "give_up"]
+    verb: Literal[
+        "show_start", "show_crash", "show_failure", "show_results", "stop", "finish", "give_up"
+    ]
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class EndRun:
-    """Ask the syncer to end the run."""
-
-
-Action = Show | Fail | ToPart | EndRun
+Action = Show | Fail | ToPart
 
 
 @dataclass(slots=True)
@@ -112,6 +111,8 @@ class LaunchCore:
     """The parts that this command has started."""
     starting: dict[str, float] = field(default_factory=dict)
     """The sites among them that are awaited, each with when it last could reach the syncer."""
+    outcome: Outcome | None = None
+    """Set in the last stage. A run that has lost all its sites counts as suspended too."""
     last_event_at: float = math.inf
     """Earlier events of the run aren't shown."""
     _old_processes: dict[str, str] = field(default_factory=dict)
@@ -121,12 +122,18 @@ class LaunchCore:
     _failing_since_s: dict[str, float] = field(default_factory=dict)
     _silent: set[str] = field(default_factory=set)
     _shown: set[object] = field(default_factory=set)
-    _was_idle: bool = False
+    _idle_since_s: float = math.inf
+    """Since when no site has been left."""
 
     @property
     def has_ended(self) -> bool:
         """Whether the run is over."""
         return self.status.get("phase") == ENDED or self.state_of(SYNCER).phase == "over"
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the run has sent its sites home."""
+        return self.status.get("phase") == SUSPENDED
 
     @property
     def was_stopped(self) -> bool:
@@ -164,9 +171,12 @@ class LaunchCore:
         state = self.state_of(part.name)
         if state.stamp != part.stamp or self.continues:
             return False
-        if state.phase == "over":  # a new syncer may have a larger budget for the site
-            return part.is_syncer or self._is_current(self.parts[SYNCER])
-        return state.is_active
+        if state.phase == "over" and not part.is_syncer:
+            # A new syncer may have a larger budget. And if no site is left, a site that has
+            # finished its own part may have to train that of another.
+            is_needed = not (self.has_ended or any(site.is_active for site in self.sites.values()))
+            return self._is_current(self.parts[SYNCER]) and not is_needed
+        return state.is_active or state.phase == "over"
 
     def await_sites(self, now_s: float) -> None:
         """The sites have been started."""
@@ -185,7 +195,8 @@ class LaunchCore:
         return [
             on
             for on, pause_s in pauses_s.items()
-            if self._was_idle or now_s >= self._asked_s.get(on, -math.inf) + calm * pause_s
+            if self._idle_since_s < math.inf
+            or now_s >= self._asked_s.get(on, -math.inf) + calm * pause_s
         ]
 
     def handle(self, seen: Answers) -> list[Action]:
@@ -205,7 +216,7 @@ class LaunchCore:
             return [Fail("", f"the run is stopped: {under_up(self.status['stopped_why'])}")]
         if self.stage == "sites":
             return [*actions, *self._await_sites(seen.now_s, answered)]
-        return [*actions, *self._follow(before, answered)]
+        return [*actions, *self._follow(seen.now_s, before, answered)]
 
     # ------------------------------------------------------------ what was seen
 
@@ -216,17 +227,17 @@ class LaunchCore:
         status = with_mending(status, self.answering, self.repeat)
         missing = set(status.get("missing", ()))
         is_our_doing = bool(missing) and missing.issubset(self.starting)
-        have_loops_ended = status.get("is_deserted") and not status.get("is_abandoned")
+        have_loops_ended = {*self.sites} <= {*status.get("finished", ())}
         if is_our_doing:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
-        elif have_loops_ended and status["phase"] == TRAINING and self._has_site_left():
+        elif have_loops_ended and status["phase"] == TRAINING:
             status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
         self.status = status or self.status
         if why := status.get("merging_why"):
             kind = "a new model" if status["merges_as_new"] else "a fine-tune"
             yield from self._once(why, Show("run", f"is merged as {kind}: {why}"))
         yield from self._warn(SYNCER, status.get("warnings", ()))
-        yield from self._warn("run", status.get("late_loops", ()))
+        yield from self._warn("run", status.get("site_warnings", ()))
         for at, kind, who, what in status.get("events", ()):
             is_expected = who in self.starting if who else is_our_doing or have_loops_ended
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
@@ -262,9 +273,9 @@ class LaunchCore:
             text = warning.removeprefix(f"{name}: ")
             yield from self._once(text, Show(name, f"warns: {text}"))
 
-    def _first_crash(self, name: str) -> Iterator[Action]:
-        if self.state_of(name).node.num_crashes:
-            yield from self._once(("crash", name), ToPart("show_crash", name))
+    def _latest_crash(self, name: str) -> Iterator[Action]:
+        if num_crashes := self.state_of(name).node.num_crashes:
+            yield from self._once(("crash", name, num_crashes), ToPart("show_crash", name))
 
     def _once(self, subject: object, action: Action) -> Iterator[Action]:
         if subject not in self._shown:
@@ -296,7 +307,7 @@ class LaunchCore:
             why = f"it doesn't answer this machine ({seen.why_silent}): see its log above"
             yield Fail(SYNCER, f"{why}. If it is running, {USE_BUCKET}")
         else:
-            yield from self._first_crash(SYNCER)
+            yield from self._latest_crash(SYNCER)
 
     def _await_sites(self, now_s: float, answered: Collection[str]) -> Iterator[Action]:
         if self.starting:  # after a short run, the status no longer has them
@@ -313,9 +324,11 @@ class LaunchCore:
             elif state.is_cut_off and self._has_site_left():  # the others can go on
                 del self.starting[name]
                 yield from self._tend_site(name, was_active=True, is_fresh=True)
+            elif state.node.is_sent_home:
+                del self.starting[name]
             elif name in answered:
                 yield from self._await_site(name, now_s)
-        if not self.starting or (self.has_ended and not self.continues):
+        if not self.starting or self.is_suspended or (self.has_ended and not self.continues):
             self.stage, self.starting = "following", {}
             if self._changes:
                 yield Show("run", f"has begun. This is {HEADING}:", "\n".join(self._changes))
@@ -328,17 +341,17 @@ class LaunchCore:
         if now_s > self.starting[name] + CUT_OFF_S or cannot_start or not state.is_active:
             yield Fail(name)
         else:
-            yield from self._first_crash(name)
+            yield from self._latest_crash(name)
             yield ToPart("show_start", name)
 
     def _follow(
-        self, before: Mapping[str, PartState], answered: Collection[str]
+        self, now_s: float, before: Mapping[str, PartState], answered: Collection[str]
     ) -> Iterator[Action]:
-        syncer = self.state_of(SYNCER)
-        if syncer.phase == "failed":
+        syncer, is_at_rest = self.state_of(SYNCER), self.has_ended or self.is_suspended
+        if syncer.phase == "failed" and not self.is_suspended:
             yield Fail(SYNCER)
-        yield from self._first_crash(SYNCER)
-        if before.get(SYNCER, NOT_THERE).is_active and not (syncer.is_active or self.has_ended):
+        yield from self._latest_crash(SYNCER)
+        if before.get(SYNCER, NOT_THERE).is_active and not (syncer.is_active or is_at_rest):
             yield Show(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
         for name in self.sites:
             was_active = before.get(name, NOT_THERE).is_active
@@ -348,24 +361,35 @@ class LaunchCore:
         if have_all_stopped and self._is_silent(SYNCER) and self._is_unknown:
             why = self.status["health"]["why"]
             yield Fail("", f"no site that answers is running any more, and there is {why}")
-        # A machine that is away may come back, but after the run's end that no longer matters.
+        # A machine that is away may come back, but after the run's end that no longer matters. A
+        # queued site costs nothing, and keeps its place until a suspended run is continued.
         is_idle = not any(
-            state.is_active and not (self.has_ended and self._is_silent(name))
+            state.is_active
+            and not (is_at_rest and self._is_silent(name))
+            and not (self.is_suspended and state.phase == "waiting")
             for name, state in self.sites.items()
         )
-        if is_idle and self._was_idle:  # now the status is newer than the last site's end
-            yield from self._end()
-        self._was_idle = is_idle
+        if (
+            is_idle and self._idle_since_s < math.inf
+        ):  # the status is newer than the last site's end
+            yield from self._end(now_s)
+        self._idle_since_s = min(self._idle_since_s, now_s) if is_idle else math.inf
 
     def _tend_site(self, name: str, was_active: bool, is_fresh: bool) -> Iterator[Action]:
         """Show what has happened to a site, and stop it if it is no longer needed."""
         state = self.state_of(name)
-        if was_active and state.phase == "failed":
+        is_sent_home = state.node.is_sent_home and self.status.get("phase") != TRAINING
+        if was_active and state.phase == "failed" and not is_sent_home:
             yield ToPart("show_failure", name)
-            if name in self.status.get("missing", ()):  # it can't say so if its setup has failed
-                yield ToPart("give_up", name)
+        # The syncer may have been away when the site tried to tell it, or its setup has failed.
+        if not (state.is_active or self.has_ended or self.is_suspended) and "epoch" in self.status:
+            if state.node.finished_steps is not None:
+                if name not in self.status.get("finished", (name,)):
+                    yield from self._once((name, self.status["epoch"]), ToPart("finish", name))
+            elif state.phase == "failed" and name not in self.status.get("given_up", (name,)):
+                yield from self._once((name, self.status["epoch"]), ToPart("give_up", name))
         if state.is_active:
-            yield from self._first_crash(name)
+            yield from self._latest_crash(name)
         # A node that is setting up may just be unable to report, as on SkyPilot. One whose state is
         # older than the run's end may be saving its results by now.
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
@@ -373,27 +397,34 @@ class LaunchCore:
             self.states[name] = NOT_THERE
             yield ToPart("stop", name)
 
-    def _end(self) -> Iterator[Action]:
-        """No site is left."""
-        run, sites, phase = self.parts[SYNCER].run, self.sites, self.status.get("phase")
-        finished = [name for name, state in sites.items() if state.phase == "over"]
+    def _end(self, now_s: float) -> Iterator[Action]:
+        """No site is left. Unless the syncer is about to end the run, it can be continued."""
+        run, sites = self.parts[SYNCER].run, self.sites
+        if not (self.has_ended or self.is_suspended) and self.state_of(SYNCER).is_active:
+            is_going = self.status.get("phase") == FINISHING or self.status.get("live")
+            have_all_said = all(state.phase in ("over", "failed") for state in sites.values())
+            if have_all_said and now_s < self._idle_since_s + ANSWER_S:
+                return
+            if is_going and (have_all_said or self.status["phase"] == FINISHING):
+                return
+        self.stage = "over"
+        self.outcome = outcome_in(self.status) if self.has_ended else "suspended"
         if not self.has_ended:
-            is_ending = len(finished) == len(sites) or phase == FINISHING
-            if not (is_ending and self.state_of(SYNCER).is_active):
-                fix = f"and {self.repeat} to continue, or end the run with `atoll down`"
-                why = f"no site is left, but the run isn't over: see `atoll logs {run} SITE`"
-                yield Fail("", f"{why}, {fix}")
-            elif phase in (INITIAL, TRAINING):  # the syncer has missed their word
-                yield EndRun()
             return
+        finished = [name for name, state in sites.items() if state.phase == "over"]
         trained = [name for name, state in sites.items() if state.node.has_stepped]
-        failed = [name for name in trained if sites[name].phase == "failed"]
-        if failure := self.status.get("failure"):
-            yield Fail("", f"{failure}. `atoll down {run}` still fetches the model")
-        if failed and not finished:
+        failed = [
+            name
+            for name in trained
+            if sites[name].phase == "failed" and not sites[name].node.is_sent_home
+        ]
+        if failed and not finished and self.outcome == "complete":
             fix = f"see `atoll logs {run} {failed[0]}`. `atoll down {run}` still fetches the model"
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
-        self.stage = "over"
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough
-            yield ToPart("show_results", max(finished, key=trained.__contains__))
+            yield ToPart("show_results", max(finished, key=self._shows_results))
+
+    def _shows_results(self, name: str) -> tuple[bool, bool]:
+        """A late loop is stopped before its script's last lines."""
+        return self.sites[name].node.has_stepped, name in self.status.get("finished", ())

@@ -49,6 +49,7 @@ from atoll.launch.survey import Survey
 from atoll.launch.verdict import best_checkpoint
 from atoll.links import LinkError
 from atoll.node.part import PartState
+from atoll.observe.account import Account, account_in
 from atoll.observe.page import SiteOutput, saved
 from atoll.observe.page.history import Past
 from atoll.observe.status import Status
@@ -151,6 +152,8 @@ class Teardown:
     """The places that the run has used before the user left them off."""
     status: Status = field(default_factory=Status)
     """The run's last one, if its log could be read."""
+    training_in_model: str = ""
+    """How much of the training the fetched model has."""
     best: str = ""
     """Where the trainer's best checkpoint is, if it keeps one."""
 
@@ -386,14 +389,17 @@ class Teardown:
             if found.parameters is None:
                 self.say("the run has no model to fetch")
             else:
-                self._export(found.parameters, output, wanted)
+                self.training_in_model = found.parameters.training_in_model
+                self._export(found.parameters, account_in(found.past.status), output, wanted)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._past, self.status = found.past, found.past.status
         if run.folder.places.exists() and not self.problems:
             run.folder.was_fetched.touch()
 
-    def _export(self, parameters: Parameters, output: OutputFolder, wanted: WantedExport) -> None:
+    def _export(
+        self, parameters: Parameters, account: Account, output: OutputFolder, wanted: WantedExport
+    ) -> None:
         from atoll.runs.export import write_verified  # deferred: torch takes seconds
 
         what = repr((parameters.versions, wanted.base, wanted.partial, wanted.fp32))
@@ -405,7 +411,7 @@ class Teardown:
         out = wanted.out or next(free)
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, wanted.base, wanted.partial)
-        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids))
+        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids, account))
         self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -17,6 +18,8 @@ import msgspec
 
 from atoll.core.settings import SettingsError
 from atoll.launch.engines.part_files import digest_of
+from atoll.observe.account import Account
+from atoll.observe.status import UNKNOWN_SHARE
 from atoll.protocol.model_files import ModelFiles
 from atoll.store.disk import write_whole
 from atoll.tensors import Layout
@@ -42,6 +45,9 @@ class EarlierRun(msgspec.Struct, frozen=True):
     run_ids: tuple[str, ...] = ()
     """The run's IDs so far. Each loss of its log has given it a new one."""
     training: str = ""
+    account: Account = Account()
+    """The time, the cost and the sites' shares so far."""
+    training_in_model: str = UNKNOWN_SHARE
 
 
 class _Origin(msgspec.Struct, frozen=True):
@@ -62,7 +68,9 @@ class Receipt(msgspec.Struct, frozen=True):
     """The digest of each file, as it was verified."""
 
 
-def leave_note(model: Path, parameters: Parameters, what: str, run_ids: Sequence[str]) -> str:
+def leave_note(
+    model: Path, parameters: Parameters, what: str, run_ids: Sequence[str], account: Account
+) -> str:
     """Make it possible to continue from the export in this folder. Returns the receipt's text."""
     note = EarlierRun(
         run=parameters.run,
@@ -73,6 +81,8 @@ def leave_note(model: Path, parameters: Parameters, what: str, run_ids: Sequence
         files=parameters.files,
         run_ids=tuple(run_ids),
         training=parameters.training,
+        account=account,
+        training_in_model=parameters.training_in_model,
     )
     write_whole(model / NOTE, msgspec.json.encode(note).decode())
     names = [str(path.relative_to(model)) for path in model.rglob("*") if path.is_file()]
@@ -129,7 +139,8 @@ def fetched_parameters(model: Path) -> Iterator[Parameters]:
         slices = open_tensors(model, note, stack)
         tensors = LazyTensors(slices, lambda name: slices[name][...])
         layout = Layout.from_dict(note.layout)
-        yield Parameters(note.run, layout, tensors, origin.versions, "fetched model", note.files)
+        found = Parameters(note.run, layout, tensors, origin.versions, "fetched model", note.files)
+        yield replace(found, training_in_model=note.training_in_model)
 
 
 def note_new_start(run: str) -> None:

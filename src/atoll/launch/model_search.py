@@ -35,6 +35,7 @@ from atoll.launch.survey import has_lost_log
 from atoll.launch.verdict import last_heard, shown_time
 from atoll.node.part import Part, syncers_store
 from atoll.observe.page.history import Past, load_history
+from atoll.observe.status import training_in_model
 from atoll.protocol.invite import Invite
 from atoll.runs.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.runs.site_copy import from_site_copy
@@ -93,6 +94,7 @@ class ModelSearch:
                 share_done=self.past.status.get("share_done", 1.0),
                 merges_as_new=self.past.status.get("merges_as_new", False),
                 training=self.past.status.get("training", ""),
+                training_in_model=training_in_model(self.past.status),
             )
             return
         if run.syncer is None and run.folder.was_fetched.exists():

@@ -5,26 +5,30 @@
     follow    until no site is left
 
 Repeating this changes nothing. If a new part fails before all sites have taken a step, everything
-that this call has started is stopped again. A run that has merged nothing is then removed as well.
+that this call has started is stopped again. A run that has merged nothing is then removed as well,
+apart from its logs.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
 from typing import assert_never
 
+from atoll.core.events import Listed
 from atoll.core.reasons import ENDED
-from atoll.deleting import delete_file
+from atoll.deleting import delete_file, delete_if_empty
+from atoll.guess.command import data_source
 from atoll.launch.advice import under_up
-from atoll.launch.core import POLL_S, Action, Answers, EndRun, Fail, LaunchCore, Show, ToPart
+from atoll.launch.core import ANSWER_S, POLL_S, Action, Answers, Fail, LaunchCore, Show, ToPart
 from atoll.launch.earlier_model import note_in
 from atoll.launch.engines import Engine
 from atoll.launch.engines.calls import EngineError, last_line, printable
 from atoll.launch.engines.cards import described_cards
 from atoll.launch.engines.here import Here
-from atoll.launch.outputs import remove_part
+from atoll.launch.outputs import LOG_LINES, remove_part
 from atoll.launch.parts import Places, about, at_once
 from atoll.launch.preparation import Preparation
 from atoll.launch.reach import reaching, read_saved_status
@@ -41,14 +45,15 @@ from atoll.runs.watcher import (
     Poll,
     RefusedHereError,
     UnknownInviteError,
-    UnreachableError,
     Watcher,
     ask_to_retire,
     ask_to_revoke,
-    ask_to_stop,
     page_address,
+    tell_done,
     tell_given_up,
+    tell_sites,
 )
+from atoll.store.disk import write_whole
 from atoll.store.log import documents
 from atoll.store.log.identity import delete_run
 
@@ -56,6 +61,7 @@ ALREADY_UP = (
     "is already up, so nothing was started. If you have changed something that it should use, add "
     "--continue or --new"
 )
+LOGS = RUNS.with_name("logs")
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
 STAGES = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
 PHASES = {"waiting": "queued", "over": "finished"}
@@ -93,6 +99,7 @@ class Launch:
                 try:
                     yield from self._start()
                     self.wanted.save_experiment()
+                    self._delete_old_logs()
                 except Exception:
                     yield from self._take_back()
                     raise
@@ -143,16 +150,26 @@ class Launch:
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
-        self._forget_old_sites(invite)
-        if self.core.status.get("is_abandoned"):
-            for part in sites:  # or the syncer may stop while they start
-                with suppress(RefusedHereError):  # this one hadn't given up
-                    ask_to_retire(invite, part.name)
+        self._list_sites(self._watcher, are_new=bool(sites))
+        self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
         sites = self._preparation.connect(sites)
         at_once(self._restart, sites)
         self._show_cards(sites)
         self.core.await_sites(time.monotonic())
         yield from self._follow()
+
+    def _list_sites(self, watcher: Watcher, are_new: bool) -> None:
+        """Tell the run which sites it has now. A suspended run must go on before they start."""
+        core = self.core
+        commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
+        has_own_data = len({data_source(words[1:]) for words in commands}) > 1
+        if are_new or core.is_suspended or [*core.sites] != core.status.get("listed"):
+            tell_sites(watcher.invite, Listed((*core.sites,), has_own_data, core.continues))
+        until_s = time.monotonic() + ANSWER_S
+        was_over = core.continues and core.status.get("outcome") == "incomplete"
+        while (core.is_suspended or (was_over and core.has_ended)) and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+            core.status = watcher.poll().status
 
     def _show_cards(self, sites: list[Part]) -> None:
         for site in sites:
@@ -256,6 +273,7 @@ class Launch:
         has_model = goes_on or (has_merged and not self.core.was_stopped)
         if self.core.is_new and self.folder.invite.exists():
             if not has_model and all(done):
+                self._keep_logs(started)
                 done = [attempt(self._remove, part) for part in self._preparation.prepared]
             if has_model or not all(done):
                 self.say(
@@ -268,6 +286,26 @@ class Launch:
                     delete_run(self.wanted.store, self.folder.run_id)
                 self.folder.delete()
         yield self.progress
+
+    def _keep_logs(self, parts: list[Part]) -> None:
+        """The run is about to be removed, and its logs may be all that says why it has failed."""
+        folder = LOGS / self.name
+        logs = {part.name: self._log_of(part.name, LOG_LINES) for part in parts}
+        if not any(logs.values()):
+            return
+        with suppress(OSError):
+            folder.mkdir(parents=True, exist_ok=True)
+            write_whole(folder / ".gitignore", "*\n")
+            for name, text in logs.items():
+                write_whole(folder / f"{name}.log", text)
+            self.say("run", f"is removed, because it has hardly begun. Its logs are in {folder}")
+
+    def _delete_old_logs(self) -> None:
+        """This start replaces an earlier one that was stopped."""
+        folder = LOGS / self.name
+        for name in (".gitignore", *(f"{part}.log" for part in self.core.parts)):
+            delete_file(folder / name)
+        delete_if_empty(folder, LOGS)
 
     def _tie(self) -> None:
         """Sites here end with this command. So does the syncer, unless other sites need it."""
@@ -329,10 +367,6 @@ class Launch:
                 raise self._failure(name, why)
             case ToPart():
                 self._carry_out_at_part(action)
-            case EndRun():
-                assert self._watcher is not None
-                with suppress(UnreachableError):
-                    ask_to_stop(self._watcher.invite)
             case _:
                 assert_never(action)
 
@@ -351,6 +385,11 @@ class Launch:
                 lines = own_last_lines(self._log_of(name))
                 if lines:
                     self.say(name, "has finished with these lines:", lines)
+            case "finish":
+                assert self._watcher is not None
+                tell_done(
+                    self._watcher.invite, name, self.core.states[name].node.finished_steps or 0
+                )
             case "give_up":
                 assert self._watcher is not None
                 tell_given_up(self._watcher.invite, name)
@@ -392,4 +431,6 @@ def _doing_of(state: PartState | None) -> str:
         return "no answer"
     if state.phase == "running":
         return STAGES.get(state.node.stage, state.node.stage)
+    if state.node.is_sent_home:
+        return "sent home"
     return PHASES.get(state.phase, state.phase)

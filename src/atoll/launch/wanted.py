@@ -5,9 +5,12 @@ The run's folder on this machine holds its keys, and `up/places.json` with the p
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
+
+import msgspec
 
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
@@ -187,6 +190,10 @@ class Wanted:
         delete_file(folder.was_fetched)
         if self.earlier_model is not None:
             write_whole(folder.earlier_model, str(self.earlier_model.absolute()))
+            note = note_in(self.earlier_model)
+            if note.account.at and note.share_done < 1:  # the summary covers the whole run
+                account = msgspec.json.encode(note.account.continued_at(time.time()))
+                write_whole(folder.earlier_account, account.decode())
         if folder.root.parent == RUNS:
             write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
+from atoll.core.outcomes import Crashed, Refused
 from atoll.links import LinkError
 from atoll.protocol import site
 
@@ -40,7 +41,8 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
         try:
             return function(*args, **options)
         except JoinError as error:
-            site.tell("unreachable" if error.retryable else "mistake", str(error))
+            why = str(error)
+            site.report(Crashed(why=why, is_outage=True) if error.retryable else Refused(why))
             raise error.with_traceback(None) from error.__cause__
 
     return call

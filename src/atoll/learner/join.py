@@ -35,6 +35,7 @@ from atoll.core.events import JoinAsked
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.job import Assignment
 from atoll.core.plans import Plan
+from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
 from atoll.learner.data import DataGroup
 from atoll.learner.driver import Channel, LearnerDriver
@@ -262,6 +263,8 @@ def _enter(learner: Learner, channel: Channel, run: _Run, limit_s: float) -> Non
     if channel.cause is not None:
         retryable = is_temporary(channel.cause)
         raise _cannot_join(run.name, run.endpoint, why, retryable) from channel.cause
+    if channel.over is not None and channel.over.code == SUSPENDED and site.is_supervised():
+        site.go_home(why)
     is_late = channel.over is None
     if is_late:
         why += f" (gave up after {limit_s:g} s)"
@@ -587,7 +590,8 @@ def _make_processes(
         training = kind_of_training(start, local.optimizers, known)
         driver = LearnerDriver(run.endpoint, run.terms, options, jobs, channel)
         driver.newest.update(saved)
-        driver.tell(JoinAsked(process, plan, may_use_own=not saved, training=training))
+        # Under `atoll up`, a site may only be late. Whoever starts one by hand wants to go on.
+        driver.tell(JoinAsked(process, plan, not saved, training, resumes=not site.is_under_up()))
     if isinstance(ranks, Alone):
         assert driver is not None, "the first process talks to the syncer"
         return OneProcess(jobs, driver)

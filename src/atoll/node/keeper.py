@@ -1,10 +1,8 @@
 """What runs on each node of a site: `atoll run`, with a way to the syncer.
 
 The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
-once the syncer answers. A site whose syncer stays silent ends after `max_alone_s`: nobody may be
-left to end it, and it costs money. So does one that is still loading when the run ends, and one
-whose command is frozen, or hangs after the end. A site that gives up tells the run, so that nobody
-waits for it.
+once the syncer answers. A site that only costs money is stopped (`watchdog.py`). A site that gives
+up tells the run, so that nobody waits for it.
 """
 
 from __future__ import annotations
@@ -21,14 +19,16 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.syncer.state import FINISHING
+from atoll.node.endings import ExitReason
 from atoll.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.node.restarts import Restarts
 from atoll.node.site_job import SiteJob
 from atoll.node.state import Heard, StateFile
-from atoll.node.supervisor import CommandLine, ExitReason, Supervisor
+from atoll.node.supervisor import CommandLine, Supervisor
 from atoll.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
+from atoll.node.watchdog import Watchdog, is_alone, why_not_start
 from atoll.observe.account import account_in
 from atoll.observe.status import Status
 from atoll.protocol import site
@@ -37,7 +37,7 @@ from atoll.protocol.invite import invite_in, text_of
 from atoll.protocol.private import replace_private
 from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.runs.sites import HERE
-from atoll.runs.watcher import Poll, RefusedHereError, Watcher, tell_given_up
+from atoll.runs.watcher import RefusedHereError, Watcher, tell_given_up
 from atoll.store.disk import write_whole
 from atoll.store.log import OtherRun
 from atoll.threads import exit_on_crash, new_thread
@@ -47,10 +47,6 @@ PROBE_S = 5.0
 MOST_NOTES = 5
 POLL_S, LOADING_POLL_S = 10.0, 2.0
 """A site that is still loading asks more often, because the syncer exits soon after the end."""
-SAVING_S = 3600.0
-"""After the run's end, a command gets this long in any case, and then for as long as it writes."""
-HUNG = "the command was stopped: it had gone quiet without exiting, long after the run's end"
-FROZEN = "the command was stopped: it hadn't answered the run for max_alone_s = {:g}"
 UNREACHABLE = "can't reach the syncer"
 HEARD = "heard.json"
 
@@ -80,12 +76,12 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             report.update(heard=msgspec.json.decode((checkpoint / HEARD).read_bytes(), type=Heard))
         while True:
             poll = watcher.poll()
-            if poll.answers or poll.status.get("phase") == ENDED:
+            if poll.answers or poll.status.get("phase") in (ENDED, SUSPENDED):
                 break
             tunnel_why = forward.why_not if forward else ""
             if poll.silent_s > (PROBE_S if tunnel_why else probe_s):
                 why = f"{UNREACHABLE} ({tunnel_why or poll.why}): {_fix(part)}"
-                if only_probe or _is_alone(part, poll):
+                if only_probe or is_alone(part, poll):
                     return ExitReason(site.MISTAKE, why)
                 if report.state.stage != "unreachable":
                     log.warning("%s", why)
@@ -93,8 +89,9 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             time.sleep(0.5)
         if only_probe:
             return ExitReason(0, "the syncer answers")
-        if poll.status["phase"] == ENDED and not (part.continues and poll.answers):
-            return ExitReason(0, "the run is over")
+        if reason := why_not_start(part, poll):
+            report.update(is_sent_home=reason.is_sent_home)
+            return reason
         log.info("the syncer answers")
         with suppress(FileNotFoundError):
             notes = (home / COPY_NOTES).read_text(errors="replace").splitlines()[:MOST_NOTES]
@@ -117,15 +114,11 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
         new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
         reason = Supervisor(job, restarts, report).run()
-        if stopped_by_us:
-            return stopped_by_us[0]
-        if reason.code == site.MISTAKE:
+        reason = stopped_by_us[0] if stopped_by_us else reason
+        report.update(is_sent_home=reason.is_sent_home)
+        if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason
-
-
-def _is_alone(part: Part, poll: Poll) -> bool:
-    return 0 < part.max_alone_s < poll.silent_s
 
 
 def _remember(status: Status, report: StateFile, folder: Path) -> None:
@@ -147,36 +140,16 @@ def _await_reason_to_stop(
 ) -> ExitReason:
     """Wait until the site only costs money, and say why."""
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
-    going_s = present_s = time.monotonic()
+    watchdog = Watchdog(part, time.monotonic())
     while True:
         try:
             poll = watcher.poll()
         except (RefusedHereError, OtherRun) as error:
             return ExitReason(site.MISTAKE, str(error))
         _remember(poll.status, report, folder)
-        # A process that holds the interpreter's lock for good sends no reports, so the syncer
-        # can't tell it from one that has died.
-        is_missed = poll.answers and part.name in poll.status.get("missing", ())
-        if not (is_missed and report.state.has_learner):
-            present_s = time.monotonic()
-        if 0 < part.max_alone_s < time.monotonic() - present_s:
-            tell_given_up(watcher.invite, part.name)
-            return ExitReason(site.MISTAKE, FROZEN.format(part.max_alone_s))
-        is_loading = report.state.stage != "running"
-        if poll.status.get("phase") == ENDED:
-            # After `atoll up --continue`, the site's new config may make the run longer.
-            may_reopen = part.continues and not report.state.has_stepped
-            if is_loading and not may_reopen:
-                return ExitReason(0, "the run has ended before this site could join")
-            ended_for_s = max(time.monotonic() - going_s, poll.silent_s)
-            if ended_for_s > SAVING_S and not report.state.is_writing:
-                return ExitReason(site.MISTAKE, HUNG)
-        elif _is_alone(part, poll):
-            why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
-            return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
-        else:
-            going_s = time.monotonic()
-        is_early = is_loading or not poll.status.get("merging")
+        if reason := watchdog.tick(poll, report.state, time.monotonic()):
+            return reason
+        is_early = report.state.stage != "running" or not poll.status.get("merging")
         time.sleep(min(LOADING_POLL_S, usual_pause_s) if is_early else usual_pause_s)
 
 

@@ -6,7 +6,7 @@ enough: a site may compile for minutes, and then run out of memory in its second
 Any other command is given up:
 
     after                          if                                     exit code
-    2 crashes at the same step     it wasn't killed                       2
+    2 crashes at one position      it wasn't killed                       2
     3 failures in a row            it has never worked, by its own fault  2
     10 failures in a row           a scheduler can try another node       1
     10 failures and an hour        it has to stay on this node            2
@@ -40,8 +40,11 @@ class FailedStart:
     is_outage: bool = False
     """Whether something that it needs was away. That says nothing about the command."""
     was_killed: bool = False
-    step: int = 0
-    """The step of its own at which it has failed by itself; 0 if it hasn't, or before the first."""
+    position: str = ""
+    """Where its loop has failed by itself, if it has (`core/outcomes.py`)."""
+    why: str = ""
+    has_crashed: bool = False
+    """Whether it has failed by itself: not by a signal, or for lack of a syncer."""
 
 
 @dataclass(slots=True)
@@ -57,9 +60,9 @@ class Restarts:
     pause_s: float = 0.0
     exit_code: int | None = None
     """Set once the command is given up."""
-    repeated_step: int = 0
-    """The step at which it has failed twice, if that is the reason."""
-    _steps: set[int] = field(default_factory=set)
+    repeated_position: str = ""
+    """The position at which it has failed twice, if that is the reason."""
+    _positions: set[str] = field(default_factory=set)
     _may_work: bool = False
     _failing_since_s: float = 0.0
 
@@ -71,10 +74,10 @@ class Restarts:
             self.num_failures, self._failing_since_s = 0, now_s
         self.num_failures += 1
         self._may_work = self._may_work or is_healthy or failure.is_outage
-        if self.healthy_s and failure.step in self._steps:
-            self.repeated_step = failure.step
-        self._steps.add(failure.step)
-        self.exit_code = MISTAKE if self.repeated_step else self._exit_code(now_s)
+        if self.healthy_s and failure.position in self._positions:
+            self.repeated_position = failure.position
+        self._positions.add(failure.position)
+        self.exit_code = MISTAKE if self.repeated_position else self._exit_code(now_s)
         if failure.was_killed or self.num_failures == 1:  # waiting cures nothing after a kill
             self.pause_s = FIRST_PAUSE_S
         else:

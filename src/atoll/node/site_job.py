@@ -16,8 +16,9 @@ from atoll.auto import boot
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.state import FINISHING
 from atoll.deleting import delete_file
+from atoll.node.endings import LEFT_EARLY, RUN_IS_OVER, Attempt, ExitReason, after_attempt
 from atoll.node.restarts import FailedStart
-from atoll.node.supervisor import Attempt, CommandLine, ExitReason
+from atoll.node.supervisor import CommandLine
 from atoll.observe.held_out import HELD_OUT
 from atoll.observe.status import load_status
 from atoll.protocol import site
@@ -28,13 +29,10 @@ from atoll.store.places import store_at
 
 LAST_WORK_S, POLL_S = 3.0, 0.5
 """How long a leaving learner's last work may take to end the run, and how often to ask."""
+RESTART_S = 30.0
+"""How long a syncer may take to start again."""
 LONG_WORD = 100
 """Such a word is no option with a number, and a variable's size is limited."""
-NO_PYTHON = (
-    "no Python process has loaded Atoll's hook. The command has to pass on the environment, so "
-    "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
-)
-NO_TRAINING = "it hasn't started a Trainer or taken a step with a torch optimizer"
 OVER_ALREADY = "the run is over, and its syncer has exited: `atoll export` saves the model"
 
 log = logging.getLogger("atoll.run")
@@ -104,7 +102,7 @@ class SiteJob:
 
     def why_not_joining(self, attempt: Attempt) -> str:
         """See `Supervised`."""
-        return NO_TRAINING if attempt.has("python") else NO_PYTHON
+        return attempt.why_not_joining
 
     def joined(self) -> None:
         """See `Supervised`."""
@@ -115,37 +113,12 @@ class SiteJob:
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
         """See `Supervised`."""
-        if attempt.has("over"):
+        if attempt.has_seen_end:
             self._note_end(attempt)
-        why = attempt.last("mistake")
-        if why:
-            return ExitReason(site.MISTAKE, why)
-        if attempt.has("over") and attempt.status == 0:
-            return ExitReason(0, "the run is over")
-        if attempt.is_stopped:
-            return ExitReason(site.TOLD_TO_STOP, "it was told to stop, and has left the run")
-        if attempt.has("over"):
-            why = f"the run is over, but then the command {attempt.ending}"
-            return ExitReason(site.MISTAKE, f"{why}: `atoll export` saves the model")
-        if attempt.last("stalled"):
-            return attempt.as_failure(has_progressed=True, is_outage=False)
-        if attempt.has_finished and attempt.status != 0:
-            if attempt.has("done"):
-                tell_done(self.invite, self.name)
-            why = f"the training has finished, but then the command {attempt.ending}"
-            return ExitReason(site.MISTAKE, f"{why}: see its output above. The run has its work")
-        if attempt.status is None:
-            why = f"the command hasn't joined within --start-s {self.line.start_s:g}"
-            return ExitReason(site.MISTAKE, f"{why}: {self.why_not_joining(attempt)}")
-        if attempt.status == 0 and attempt.has("joined"):
-            return self._finished_early(attempt)
-        if attempt.status in (0, site.MISTAKE) and not attempt.has("joining"):
-            why = f"the command {attempt.ending} without joining the run"
-            if attempt.status == 0:
-                why += f": {self.why_not_joining(attempt)}"
-            return ExitReason(site.MISTAKE, why)
-        is_outage = bool(attempt.last("unreachable"))
-        return attempt.as_failure(has_progressed=attempt.has("trained"), is_outage=is_outage)
+        if attempt.finished_steps is not None:
+            self._tell_done(attempt.finished_steps)
+        end = after_attempt(attempt, self.line.start_s)
+        return RUN_IS_OVER if end == LEFT_EARLY and self._is_run_ending() else end
 
     def _note_end(self, attempt: Attempt) -> None:
         with suppress(OSError):
@@ -153,21 +126,20 @@ class SiteJob:
             self._over_file.write_text(self.invite.run_id)
         tell_final_loss(self.invite, self.name, _final_loss(attempt))
 
-    def _finished_early(self, attempt: Attempt) -> ExitReason:
-        """The command has exited with 0, but hasn't seen the run end."""
-        if attempt.has("done"):
-            tell_done(self.invite, self.name)
-            return ExitReason(0, "the command has finished. The run ends when all sites have")
+    def _tell_done(self, steps: int) -> None:
+        """The syncer may be restarting. If it stays away, `atoll up` tells it later."""
+        until_s = time.monotonic() + RESTART_S
+        while not tell_done(self.invite, self.name, steps) and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+
+    def _is_run_ending(self) -> bool:
+        """The last work of a command that has just left may be all that the run needed."""
         until_s = time.monotonic() + LAST_WORK_S
         while fetch_status(self.invite).get("phase") not in (FINISHING, ENDED):
             if time.monotonic() > until_s:
-                return ExitReason(
-                    site.MISTAKE,
-                    "the command has finished, but the run isn't over. Let its loop run for longer "
-                    "than the run, or end the run with `atoll down`",
-                )
+                return False
             time.sleep(POLL_S)
-        return ExitReason(0, "the run is over")
+        return True
 
 
 def _final_loss(attempt: Attempt) -> float | None:

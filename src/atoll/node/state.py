@@ -49,6 +49,10 @@ class NodeState(msgspec.Struct, frozen=True):
     """Whether one of its processes has joined, and hasn't left yet."""
     num_crashes: int = 0
     """How often the command has failed by itself: not by a signal, or for lack of a syncer."""
+    finished_steps: int | None = None
+    """Set once the command has exited after its loop had ended by itself."""
+    is_sent_home: bool = False
+    """Whether the site has exited because the run is suspended, or has stopped it."""
     is_writing: bool = False
     """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
     warnings: tuple[str, ...] = ()

@@ -4,12 +4,12 @@ The command is a site's (`site_job.py`) or the syncer (`syncer_job.py`). `restar
 
     exit code   meaning                                    what a scheduler should do
     0           the run or this site's work is over        nothing
-    2           a mistake that a restart won't cure        tell somebody
+    2           a mistake that a restart won't cure,       tell somebody
+                or the run is suspended
     75          it was told to stop, and has left          start it again later
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
 
-The command's own exit code says little: torchrun turns every code into 1, and a script that never
-joined exits with 0. So the decision rests on what its processes report (`protocol/site.py`).
+`endings.py` decides which of these it is.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import psutil
 
 from atoll.core.settings import LEAVE_S
 from atoll.node.activity import OutputWatch, family_of
+from atoll.node.endings import STOPPED, Attempt, ExitReason, after_failure
 from atoll.node.restarts import FailedStart, Restarts
 from atoll.node.state import Best, StateFile
 from atoll.protocol import site
@@ -49,19 +50,8 @@ WARNINGS_S, MOST_WARNINGS = 2.0, 20
 IDLE_S, ACTIVITY_S = 600.0, 10.0
 """After how long without any output a command counts as idle, and how often to check that."""
 STARTING_AGAIN = "starting it again"
-MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
 
 log = logging.getLogger("atoll.run")
-
-
-class ExitReason(NamedTuple):
-    """The supervisor's exit code, and its reason."""
-
-    code: int
-    why: str
-
-
-STOPPED = ExitReason(site.TOLD_TO_STOP, "it was told to stop")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,66 +66,6 @@ class CommandLine:
     """How long it may take to begin joining the run; 0 means no limit."""
     keeps_stdout: bool = False
     """Whether its output goes to standard error instead."""
-
-
-@dataclass(slots=True)
-class Attempt:
-    """What is known about one start of the command."""
-
-    status: int | None = None
-    """Its exit code, or minus the signal that killed it. None if we had to stop it."""
-    events: list[site.SiteEvent] = field(default_factory=list)
-    worked_s: float = 0.0
-    """How long ago it has joined."""
-    is_stopped: bool = False
-    """Whether the supervisor was told to stop meanwhile."""
-
-    def has(self, kind: site.Kind) -> bool:
-        """Whether any process has reported this."""
-        return any(event.kind == kind for event in self.events)
-
-    def last(self, kind: site.Kind) -> str:
-        """The text of such an event, unless a learner has joined after it."""
-        found = [event for event in self.events if event.kind in (kind, "joined")]
-        return found[-1].text if found else ""
-
-    @property
-    def has_learner(self) -> bool:
-        """Whether a process has joined, and not left yet."""
-        changes = (event for event in self.events if event.kind in ("joined", *site.LEAVING))
-        latest = {event.pid: event.kind for event in changes}
-        return "joined" in latest.values()
-
-    @property
-    def has_finished(self) -> bool:
-        """Whether its training is complete, and it hasn't begun another."""
-        kinds = [event.kind for event in self.events if event.kind in ("stepped", "finished")]
-        return kinds[-1:] == ["finished"]
-
-    @property
-    def needed_s(self) -> float:
-        """How long its learners need to leave, once they have been told to."""
-        return max((float(event.text) for event in self.events if event.kind == "needs"), default=0)
-
-    @property
-    def has_crashed(self) -> bool:
-        """Whether it has failed by itself: not by a signal, or for lack of a syncer."""
-        is_error = self.status is not None and self.status > 0 and self.status != site.TOLD_TO_STOP
-        return is_error and not self.last("unreachable")
-
-    @property
-    def ending(self) -> str:
-        """How it has ended, as in "the command ..."."""
-        if self.status is not None and self.status < 0:
-            return f"was killed by signal {-self.status}"
-        return f"exited with code {self.status}"
-
-    def as_failure(self, has_progressed: bool, is_outage: bool) -> FailedStart:
-        """What the rule for restarts needs to know. See `FailedStart`."""
-        was_killed = self.status is not None and self.status < 0
-        steps = [int(event.text) for event in self.events if event.kind == "step"]
-        step = steps[0] if steps and self.has_crashed else 0
-        return FailedStart(self.worked_s, has_progressed, is_outage, was_killed, step)
 
 
 class Supervised(Protocol):
@@ -173,8 +103,9 @@ class Supervisor:
             if isinstance(command, ExitReason):
                 return command
             attempt = self._attempt(command)
+            self._report.update(finished_steps=attempt.finished_steps)
             end = self._job.ended(attempt)
-            reason = self._after_failure(attempt, end) if isinstance(end, FailedStart) else end
+            reason = self._after_failure(end) if isinstance(end, FailedStart) else end
             if reason:
                 return reason
         return STOPPED
@@ -190,23 +121,14 @@ class Supervisor:
         elif number == signal.SIGINT:
             self._is_hurried = True
 
-    def _after_failure(self, attempt: Attempt, failure: FailedStart) -> ExitReason | None:
+    def _after_failure(self, failure: FailedStart) -> ExitReason | None:
         """Give up, or wait until the next start is due."""
         restarts = self._restarts
-        restarts.failed(time.monotonic(), failure)
-        why = attempt.last("unreachable") or f"the command {attempt.ending}"
-        why = attempt.last("stalled") or why
-        if restarts.repeated_step:
-            why += f", for the second time at step {restarts.repeated_step}: see its output above"
-            return ExitReason(site.MISTAKE, why)
-        if restarts.exit_code is not None:
-            why += f", and has failed {restarts.num_failures} times in a row: see its output above"
-            if attempt.last("unreachable"):
-                why += f". {MAY_BE_OVER}"
-            return ExitReason(restarts.exit_code, why)
-        log.warning("%s; %s in %g s", why, STARTING_AGAIN, restarts.pause_s)
-        num_crashes = self._report.state.num_crashes + int(attempt.has_crashed)
-        self._report.update(stage="restarting", why=why, num_crashes=num_crashes)
+        if reason := after_failure(restarts, failure, time.monotonic()):
+            return reason
+        log.warning("%s; %s in %g s", failure.why, STARTING_AGAIN, restarts.pause_s)
+        num_crashes = self._report.state.num_crashes + int(failure.has_crashed)
+        self._report.update(stage="restarting", why=failure.why, num_crashes=num_crashes)
         until_s = time.monotonic() + restarts.pause_s
         while not self._is_stopping and time.monotonic() < until_s:
             time.sleep(POLL_S)
@@ -231,7 +153,7 @@ class Supervisor:
                 fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
                 while self._may_still_leave(max(command.leave_s, attempt.needed_s)):
                     attempt.events, attempt.status = site.events_in(events), process.poll()
-                    is_saving = attempt.has("over") and attempt.status is None
+                    is_saving = attempt.has_seen_end and attempt.status is None
                     if not attempt.has_learner and not is_saving:
                         break
                     time.sleep(POLL_S)
@@ -270,7 +192,7 @@ class Supervisor:
             if joined_s is None or took_s > read_s + WARNINGS_S:
                 self._read(events, attempt)
                 read_s = took_s
-                if attempt.last("stalled"):
+                if attempt.is_dismissed:
                     stalled_s = min(stalled_s, took_s)
             if took_s > stalled_s + STALLED_S:
                 return

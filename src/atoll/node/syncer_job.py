@@ -8,15 +8,16 @@ import signal
 import time
 import tomllib
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from atoll.core.reasons import ENDED
+from atoll.core.outcomes import Refused
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.node.endings import RUN_IS_OVER, STOPPED, Attempt, ExitReason
 from atoll.node.part import Part, syncers_folder
 from atoll.node.restarts import FailedStart, Restarts
 from atoll.node.state import StateFile
-from atoll.node.supervisor import STOPPED, Attempt, CommandLine, ExitReason, Supervisor
-from atoll.observe.page.history import load_history
+from atoll.node.supervisor import CommandLine, Supervisor
 from atoll.observe.status import load_status
 from atoll.protocol import site
 from atoll.protocol.private import replace_private
@@ -28,7 +29,6 @@ from atoll.threads import exit_on_crash, new_thread
 
 FENCED = 3
 """The syncer's exit code if another one has taken over the run."""
-RUN_HAS_FAILED = 1
 POLL_S = 60.0
 LEAVE_S = 40.0
 """How long it gets to write a last snapshot."""
@@ -77,36 +77,31 @@ class SyncerJob:
         if attempt.status == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.status == site.MISTAKE:
-            return ExitReason(
-                site.MISTAKE, attempt.last("mistake") or "see the syncer's error above"
-            )
-        has_exited = attempt.status in (0, RUN_HAS_FAILED) or attempt.is_stopped
-        if has_exited and not self.part.keeps_serving and self._has_run_ended():
-            return ExitReason(0, "the run is over")
-        if attempt.is_stopped and self._is_abandoned():
-            return ExitReason(site.MISTAKE, "every site has given up: repeat `atoll up` to go on")
+            outcome = attempt.outcome
+            why = outcome.why if isinstance(outcome, Refused) else "see the syncer's error above"
+            return ExitReason(site.MISTAKE, why)
+        has_exited = attempt.status == 0 or attempt.is_stopped
+        if has_exited and not self.part.keeps_serving and self._saved_phase() == ENDED:
+            return RUN_IS_OVER
+        if attempt.is_stopped and self._saved_phase() == SUSPENDED:
+            return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
         if attempt.is_stopped:
             return STOPPED
         # It only has to answer, and its errors are temporary unless they say otherwise.
-        return attempt.as_failure(has_progressed=attempt.has("joined"), is_outage=True)
+        return replace(attempt.as_failure(has_progressed=attempt.has("joined")), is_outage=True)
 
     def stop_if_needless(self) -> None:
-        """Otherwise a syncer would stay for ever if it was restarted after the run's end, or if
-        every site has given up.
+        """Otherwise a syncer would stay for ever if it was restarted after the run's end, or if the
+        run is suspended.
         """
         needed_s = time.monotonic()
         while time.monotonic() - needed_s < self.part.max_alone_s:
             time.sleep(min(POLL_S, self.part.max_alone_s / 4))
-            if not (self._has_run_ended() or self._is_abandoned()):
+            if self._saved_phase() not in (ENDED, SUSPENDED):
                 needed_s = time.monotonic()
         os.kill(os.getpid(), signal.SIGTERM)
 
-    def _is_abandoned(self) -> bool:
+    def _saved_phase(self) -> str | None:
         with suppress(StoreError):
-            return load_history(self.folder.blobs()).status.get("is_abandoned", False)
-        return False
-
-    def _has_run_ended(self) -> bool:
-        with suppress(StoreError):
-            return load_status(self.folder.blobs()).get("phase") == ENDED
-        return False
+            return load_status(self.folder.blobs()).get("phase")
+        return None

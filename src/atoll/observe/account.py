@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 
 class SiteAccount(msgspec.Struct, frozen=True):
@@ -40,6 +41,11 @@ class Account(msgspec.Struct, frozen=True):
         """That of all sites."""
         return sum(site.work for site in self.sites.values())
 
+    def continued_at(self, at: float) -> Account:
+        """For a run that goes on at this time. It was down meanwhile, and has cost nothing."""
+        sites = {name: replace(site, price_per_hour=0.0) for name, site in self.sites.items()}
+        return Account(at, at - self.took_s, self.cost, 0.0, sites)
+
     def share_of(self, name: str) -> float:
         """A site's part of the training that is in the model."""
         return self.sites.get(name, SiteAccount()).work / (self.work or 1)
@@ -54,7 +60,7 @@ class Account(msgspec.Struct, frozen=True):
         text = f"{name} alone would have taken about {shown_time(alone_s)}"
         if price := timed[name].price_per_hour:
             text += f", and cost {price * alone_s / 3600:.2f}"
-        return text
+        return f"{text} (an estimate, if a step's time follows its samples)"
 
 
 def account_in(status: Mapping[str, Any]) -> Account:

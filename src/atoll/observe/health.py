@@ -11,11 +11,11 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from statistics import median
 
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import SUSPENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.roster import LIVE
 from atoll.core.syncer.state import FINISHING, TRAINING
-from atoll.observe.status import HealthStatus, LearnerStatus, Status
+from atoll.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
 
 STARTING = "starting"
 HEALTHY = "healthy"
@@ -23,8 +23,8 @@ DEGRADED = "degraded"
 STOPPED = "stopped"
 ENDING = "ending"
 FINISHED = "finished"
-FAILED = "failed"
-STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED, FAILED)
+INCOMPLETE = "incomplete"
+STATES = (STARTING, HEALTHY, DEGRADED, STOPPED, ENDING, FINISHED, INCOMPLETE, SUSPENDED)
 
 LATE_INTERVALS = 2
 """The run counts as stopped after this many sync intervals without a merge."""
@@ -158,10 +158,8 @@ class Health:
 
     def _state_of(self, now_s: float, status: Status) -> tuple[str, str]:
         phase, waiting = status["phase"], status["waiting"]
-        if phase == ENDED:
-            return (
-                (FAILED, status["failure"]) if status.get("failure") else (FINISHED, status["why"])
-            )
+        if outcome := outcome_in(status):
+            return FINISHED if outcome == "complete" else outcome, status["why"]
         if waiting and waiting == status["trouble"]:  # nothing can be saved
             return STOPPED, waiting
         if phase == FINISHING:

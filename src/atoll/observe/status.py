@@ -8,14 +8,20 @@ Whenever the phase changes, it is saved next to the run's log, to be read while 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 import msgspec
 
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.syncer.seats import ENOUGH
+from atoll.core.syncer.state import Outcome
 from atoll.core.syncer.status import CoreStatus
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
+
+UNKNOWN_SHARE = "an unknown share of the run's training"
 
 
 class HealthStatus(TypedDict, total=False):
@@ -103,6 +109,41 @@ class Status(CoreStatus, total=False):
     price_per_hour: float
     account: dict[str, Any]
     """An `Account`."""
+    has_earlier_run: bool
+    """Whether the run goes on from a copy of the model, so that some counts only begin there."""
+
+
+def is_at_rest(status: Status) -> bool:
+    """Whether the run has ended or is suspended, so that its status no longer changes by itself."""
+    return status.get("phase") in (ENDED, SUSPENDED)
+
+
+def outcome_in(status: Status) -> Outcome | None:
+    """How the run has ended; None if it hasn't."""
+    if "outcome" in status or status.get("phase") != ENDED:
+        return status.get("outcome")
+    # Atoll 0.6 had no verdict, and only its counts can be trusted.
+    merged, length = status.get("merged_steps", 0), status.get("budget_steps", 0)
+    if not length:
+        merged, length = status.get("merged", 0), status.get("budget", 0)
+    return "complete" if merged >= ENOUGH * length > 0 else "incomplete"
+
+
+def training_in_model(status: Status) -> str:
+    """How much of the training is in the run's model, as in "This model has ..."."""
+    if "share_in_model" not in status:
+        return UNKNOWN_SHARE
+    steps = f"{status['merged_steps']:,}"
+    if status["length"] == "unknown":
+        return f"{steps} steps of training, and the run's length is unknown"
+    share = f"{math.floor(round(100 * status['share_in_model'], 1))}% of the run's training"
+    if status["length"] == "estimated":
+        return f"about {share}: a site has never joined, so the size of its data is an estimate"
+    return (
+        f"{share} ({steps} of {status['budget_steps']:,} steps)"
+        if status["budget_steps"]
+        else share
+    )
 
 
 def save_status(blobs: Blobs, status: Status) -> None:

@@ -10,9 +10,9 @@ import msgspec
 
 from atoll.protocol import WireError
 
-PROTOCOL = 10
+PROTOCOL = 11
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
-FORMAT = 14
+FORMAT = 15
 """The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an
 older Atoll could no longer read them.
 """
@@ -37,6 +37,7 @@ MODEL_FILES = "model-files"
 STOP = "stop"
 RETIRE = "retire"
 REVOKE = "revoke"
+SITES = "sites"
 EVALUATION = "evaluation"
 FINAL_LOSS = "final-loss"
 DONE = "done"
@@ -72,7 +73,7 @@ LONGEST_SHOWN = 20
 
 def is_order(path: str) -> bool:
     """Whether this is the path of an order: a command that only operators may give."""
-    return path.partition("?")[0].rpartition("/")[2] in (STOP, RETIRE, REVOKE)
+    return path.partition("?")[0].rpartition("/")[2] in (STOP, RETIRE, REVOKE, SITES)
 
 
 class Commit(msgspec.Struct, frozen=True):

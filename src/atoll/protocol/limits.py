@@ -52,12 +52,12 @@ _COUNTS = (
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
     "settled skipped tokens_before rows first_rows sample stream_row added_at num_sites "
-    "rounds"
+    "rounds steps_before signs_of_life position drawn period"
 )
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     "merged_in": _from(-1, LARGEST),
-    **dict.fromkeys(("step_s", "step_age_s", "fetch_s"), _from(0, 1e18)),
+    **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _from(0, 1e18)),
     **dict.fromkeys(
         ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _from(0, 1e18)
     ),

@@ -5,7 +5,7 @@
 `atoll run` also names a file of events. Launchers such as torchrun stand between it and the
 learner, and lose both exit codes and signals, so the two use this file instead:
 
-* A process appends a line when it joins, leaves, or meets a mistake that a restart won't cure.
+* A process appends a line when it joins or leaves, and one with its outcome (`core/outcomes.py`).
 * `atoll run` holds a lock on the file. When the lock is free, because `atoll run` was told to stop
   or has died, every learner leaves.
 """
@@ -21,9 +21,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
-from typing import Literal, NamedTuple, NoReturn
+from typing import Literal, NamedTuple, NoReturn, get_args
 
+from atoll.core.outcomes import Refused, RunEnded, SentHome, SiteOutcome
 from atoll.threads import exit_on_crash, new_thread
 
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
@@ -54,20 +56,13 @@ Kind = Literal[
     "joined",
     "stepped",  # it has taken its first step
     "trained",  # it has taken some steps, and the run has begun to merge them, or is away
-    "unreachable",
-    "mistake",
-    "stalled",  # the run has stopped it, but its loop may never notice (`core/syncer/stalls.py`)
     "warning",
     "needs",  # it was told to leave, and needs so many seconds for that
-    "over",  # it has left because the run is over
-    "done",  # it has left because its loop has ended, and that may end the run
-    "left",  # for any other reason
-    "finished",  # its training is complete, whatever happens to the script after that
-    "step",  # where its loop has ended, unless something outside the process was the cause
+    "left",
+    "outcome",  # see `report`
     "best",  # the trainer's best checkpoint, as `score path`. A lower score is better
     "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
 ]
-LEAVING = ("over", "done", "left")
 SECOND_TRAINING = (
     "the command started a second training after the run was over. A run trains one model once: "
     "give each training its own run, and its own `atoll run`"
@@ -84,6 +79,16 @@ class SiteEvent(NamedTuple):
     pid: int
     text: str
 
+    @property
+    def outcome(self) -> SiteOutcome | None:
+        """What `report` has written, if this is such a line."""
+        if self.kind != "outcome":
+            return None
+        name, fields = json.loads(self.text)
+        kinds = {kind.__name__: kind for kind in get_args(SiteOutcome)}
+        outcome: SiteOutcome = kinds[name](**fields)
+        return outcome
+
 
 def is_supervised() -> bool:
     """Whether `atoll run` started this process."""
@@ -99,7 +104,7 @@ def tell(kind: Kind, text: str = "") -> None:
     """Tell `atoll run` what has happened, if it started this process."""
     if not is_supervised():
         return
-    if kind in LEAVING:
+    if kind == "left":
         _has_left.set()
         _leaving_times_s.clear()  # it would keep the model in memory
     elif kind == "joining":
@@ -107,6 +112,16 @@ def tell(kind: Kind, text: str = "") -> None:
         new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
     with suppress(OSError), Path(os.environ[EVENTS]).open("a", encoding="utf-8") as file:
         file.write(json.dumps(SiteEvent(kind, os.getpid(), text)) + "\n")
+
+
+def text_of(outcome: SiteOutcome) -> str:
+    """An outcome as the text of an event."""
+    return json.dumps([type(outcome).__name__, asdict(outcome)])
+
+
+def report(outcome: SiteOutcome) -> None:
+    """Tell `atoll run` how this process ends."""
+    tell("outcome", text_of(outcome))
 
 
 def allow_for_leaving(needed_s: Callable[[], float]) -> None:
@@ -117,14 +132,24 @@ def allow_for_leaving(needed_s: Callable[[], float]) -> None:
 
 def refuse(why: str) -> NoReturn:
     """End this process because of a mistake that a restart won't cure."""
-    tell("mistake", why)
-    print(f"atoll: {why}", file=sys.stderr, flush=True)
-    raise SystemExit(MISTAKE)  # `except Exception` must not let the script train on alone
+    _exit_with(Refused(why))
+
+
+def go_home(why: str) -> NoReturn:
+    """End this process without its script's last lines, because the run has sent it home."""
+    _exit_with(SentHome(why))
+
+
+def _exit_with(outcome: Refused | SentHome) -> NoReturn:
+    report(outcome)
+    print(f"atoll: {outcome.why}", file=sys.stderr, flush=True)
+    raise SystemExit(MISTAKE)  # `except Exception` must not let the script go on
 
 
 def refuse_second_training() -> None:
     """End this process if the command has already seen its run end."""
-    if is_supervised() and any(each.kind == "over" for each in events_in(Path(os.environ[EVENTS]))):
+    events = events_in(Path(os.environ[EVENTS])) if is_supervised() else []
+    if any(event.outcome == RunEnded() for event in events):
         refuse(SECOND_TRAINING)
 
 

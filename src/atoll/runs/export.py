@@ -171,7 +171,9 @@ def _write_files(folder: Path, parameters: Parameters, base: str, partial: bool)
         architecture=files.architecture,
         processor=_load_processor(files),
     )
-    readme = README.format(run=parameters.run, remark=remark, code=code)
+    readme = README.format(
+        run=parameters.run, share=parameters.training_in_model, remark=remark, code=code
+    )
     (folder / "README.md").write_text(readme, encoding="utf-8")
     return Exported(loader, stem == PARTIAL)
 
@@ -270,7 +272,7 @@ NO_TOKENIZER = "# The tokenizer isn't here: load it from where your training scr
 README = """\
 # {run}
 
-Trained with Atoll. {remark}
+Trained with Atoll. This model has {share}. {remark}
 
 ```python
 folder = "path/of/this/folder"

@@ -13,7 +13,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -26,6 +26,8 @@ from atoll.learner.follower import Follower, follow_run
 from atoll.learner.run_terms import OTHER_INVITE, FirstContact
 from atoll.links import LinkError, RefusedError
 from atoll.links.endpoint import endpoint_of
+from atoll.observe.page.history import load_history
+from atoll.observe.status import UNKNOWN_SHARE, training_in_model
 from atoll.protocol.invite import Invite
 from atoll.protocol.model_files import ModelFiles
 from atoll.runs.run_file import read_run_file
@@ -97,6 +99,8 @@ class Parameters:
     """Whether the run is known to have begun with random weights."""
     training: str = ""
     """See `RunSettings.training_before`."""
+    training_in_model: str = UNKNOWN_SHARE
+    """For people: how much of the run's training these tensors have."""
 
 
 def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) -> Parameters:
@@ -109,11 +113,12 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     blobs = store_of(run) if phase in (None, FINISHING, ENDED) else None
     if blobs is not None:
-        return from_store(invite, run, blobs, fp32)
+        said = training_in_model(status or load_history(blobs).status)
+        return replace(from_store(invite, run, blobs, fp32), training_in_model=said)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         why = status.get("waiting") or "a site has to join first"
         raise NotPublishedError(f"run {invite.run!r} has no model yet: {why}. Try again later")
-    return from_syncer(invite, fp32)
+    return replace(from_syncer(invite, fp32), training_in_model=training_in_model(status))
 
 
 def from_syncer(invite: Invite, fp32: bool = False) -> Parameters:

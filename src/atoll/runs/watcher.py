@@ -18,12 +18,13 @@ from urllib.parse import quote
 
 import msgspec
 
+from atoll.core.events import Listed
 from atoll.links import LinkError, RefusedError
 from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
 from atoll.links.conversation import Conversation
 from atoll.links.endpoint import Endpoint, endpoint_of
 from atoll.observe.page.history import SAVE_EVERY_S, Past, load_history
-from atoll.observe.status import Status, load_status
+from atoll.observe.status import Status, is_at_rest, load_status
 from atoll.protocol.constants import (
     DONE,
     EVALUATION,
@@ -33,6 +34,7 @@ from atoll.protocol.constants import (
     RETIRE,
     REVOKE,
     ROOT,
+    SITES,
     STATUS,
     STOP,
 )
@@ -132,16 +134,16 @@ class Watcher:
         if past.status and min(abs(time.time() - past.at), now_s - self._changed_s) < FRESH_S:
             return past.status, ""
         # The syncer may be running even so, with another clock or behind a store that lists late.
-        is_first = self._silent_since_s < 0 and past.status.get("phase") != "ended"
+        is_first = self._silent_since_s < 0 and not is_at_rest(past.status)
         if is_being_written(self.blobs, ENTRY_S if is_first else 0.0) and past.status:
             self._changed_s = now_s
             return past.status, ""
         return {}, "its syncer hasn't written anything for a while"
 
     def _final_status(self) -> Status:
-        """The final status, if the run has ended and its log can be read."""
+        """The last status, if the run has ended or is suspended, and its log can be read."""
         kept = {} if self.blobs is None else load_status(self.blobs)
-        return kept if kept.get("phase") == "ended" else {}
+        return kept if is_at_rest(kept) else {}
 
     def poll(self) -> Poll:
         """Ask for the status. Blocks for a few seconds at most."""
@@ -225,10 +227,18 @@ def tell_final_loss(invite: Invite, site: str, loss: float | None) -> None:
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{FINAL_LOSS}?{query}")
 
 
-def tell_done(invite: Invite, site: str) -> None:
-    """Say that a site's command has finished. If no other site is left, that ends the run."""
-    with suppress(ValueError):  # `atoll up` and `atoll down` end such a run too
-        _ask(invite, "POST", f"{ROOT}/{invite.run}/{DONE}?site={site}", STOP_S)
+def tell_done(invite: Invite, site: str, steps: int) -> bool:
+    """Say that a site's loop has ended by itself. Returns False if that is worth saying again."""
+    try:
+        path = f"{ROOT}/{invite.run}/{DONE}?site={site}&steps={steps}"
+        return not _ask(invite, "POST", path, STOP_S)[1]
+    except ValueError:  # such as a guest, whose end the run doesn't wait for
+        return True
+
+
+def tell_sites(invite: Invite, listed: Listed) -> None:
+    """Say which sites are being started. That continues a suspended run."""
+    _order(invite, SITES, "start the sites", msgspec.json.encode(listed))
 
 
 def tell_given_up(invite: Invite, site: str) -> None:
@@ -254,8 +264,8 @@ def ask_to_retire(invite: Invite, learner: str) -> None:
     _order(invite, f"{RETIRE}?learner={quote(learner)}", "retire a site")
 
 
-def _order(invite: Invite, path: str, action: str) -> None:
-    _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S)
+def _order(invite: Invite, path: str, action: str, body: bytes = b"") -> None:
+    _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S, body)
     if why:
         if invite.store:  # raises if the store is to blame
             blobs = store_at(invite.store)
@@ -282,9 +292,11 @@ def has_syncer(invite: Invite) -> bool:
     return bool(invite.store) and is_being_written(store_at(invite.store), ENTRY_S)
 
 
-def _ask(invite: Invite, method: str, path: str, limit_s: float = STATUS_S) -> tuple[Any, str]:
+def _ask(
+    invite: Invite, method: str, path: str, limit_s: float = STATUS_S, sent: bytes = b""
+) -> tuple[Any, str]:
     """Try each address in turn. If none answers, returns an empty document and the reasons."""
-    endpoint, request = endpoint_of(invite), Request(method, path)
+    endpoint, request = endpoint_of(invite), Request(method, path, sent)
     whys = []
     for address in invite.addresses or [None]:  # a run in a store has none
         if address is not None:

@@ -136,6 +136,19 @@ class LearnerNode:
             self._boundary()
         self.tell(ev.LeaveAsked("the loop is over", limit_s))
 
+    def finish(self) -> None:
+        """The loop ends by itself. Once the learner has left, its supervisor tells the syncer."""
+
+        def tell_syncer() -> None:
+            syncer = self.world.syncer
+            if self.core.state.phase == OVER and not self.connection and syncer.alive:
+                syncer.tell(ev.Finished(self.name, self.step))
+            else:
+                self._after(RECONNECT_S, tell_syncer)
+
+        self.leave()
+        tell_syncer()
+
     def cut_link(self) -> None:
         """Break the link until `mend_link`."""
         self.link_up = False
@@ -303,8 +316,12 @@ class LearnerNode:
         steps_ahead = 0 if self.has_stopped else 1 if is_alone else 2
         counts = (self.step, self._agreed_tokens, self.step_s)
         figures = self.world.payload.figures(self.name)
-        leases = (self.leases.lease, LEASES_AHEAD if self._reads_leases else 0)
-        self.tell(ev.Boundary(*counts, cuts, installs, figures, steps_ahead, *leases))
+        data = (*self._leases_held(), self.world.payload.received(self.name))
+        self.tell(ev.Boundary(*counts, cuts, installs, figures, steps_ahead, *data))
+
+    def _leases_held(self) -> tuple[int, int]:
+        """The lease that it reads, and how many more it wants."""
+        return self.leases.lease, LEASES_AHEAD if self._reads_leases else 0
 
     def _cuts_due(self) -> tuple[int, ...]:
         """The fragments to cut now: all that were ordered."""

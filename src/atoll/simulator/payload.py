@@ -5,6 +5,7 @@ from __future__ import annotations
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
+from atoll.core.received import NOTHING, Received
 from atoll.core.scaling import FINE_TUNE
 
 
@@ -36,6 +37,10 @@ class Payload:
     def figures(self, learner: str) -> dict[str, float]:
         """What the loop reports about its last step, such as the loss."""
         return {}
+
+    def received(self, learner: str) -> Received:
+        """What the loop has seen its model receive."""
+        return NOTHING
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
         """Copy a fragment as it is now."""

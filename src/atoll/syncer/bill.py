@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.syncer.state import TRAINING
 from atoll.observe.account import Account, SiteAccount
 from atoll.store.log.entries import Usage
@@ -97,7 +97,7 @@ class Bill:
                 cost=self._site_costs.get(name, 0.0),
                 price_per_hour=prices.get(name, 0.0),
             )
-        at = driver.times.get(ENDED, driver.wall_clock_s())
+        at = driver.times.get(SUSPENDED) or driver.times.get(ENDED) or driver.wall_clock_s()
         return Account(at, driver.times.get(TRAINING), self.cost, self.per_hour, sites)
 
     def over_limit(self) -> str:

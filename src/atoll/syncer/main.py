@@ -26,6 +26,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from atoll.core.outcomes import Refused
 from atoll.errors import is_temporary
 from atoll.merger import MergerLost
 from atoll.protocol import site
@@ -150,7 +151,7 @@ class SyncerProcess:
             return STOPPED
         if is_temporary(service.error):
             return FAILED
-        site.tell("mistake", str(service.error))
+        site.report(Refused(str(service.error)))
         return MISTAKE
 
     def _serve_once(self, options: SyncerOptions) -> SyncerService:

@@ -7,8 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from atoll.core import events as ev
+from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.seats import Seat
 from atoll.core.syncer.state import SyncerState
 from atoll.merger import machine
 from atoll.protocol.records import RecordError, unpack
@@ -107,7 +109,19 @@ def saved_state(snapshot: Snapshot) -> SyncerState:
         state: SyncerState = unpack("SyncerState", snapshot.core)
     except RecordError as error:
         raise uses_removed_feature(snapshot_name(snapshot.entry), error) from error
+    if state.sites and not state.seats.taken:
+        _add_seats(state)
     return state
+
+
+def _add_seats(state: SyncerState) -> None:
+    """Atoll 0.6 counted the work by site, and not by seat."""
+    state.length.recount()
+    for name, site in state.sites.items():
+        plan = site.plan or Plan()
+        seat = state.seats.taken.setdefault(site.seat, Seat())
+        seat.site, seat.plan, seat.work = name, plan, seat.work + site.work
+        seat.dataset = state.length.dataset_of(name, state.length.plans.get(name, plan))
 
 
 def _in_todays_terms(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.state import TRAINING
+from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.simulator.payload import Payload
 from pair import sail
 
@@ -286,7 +286,7 @@ def test_only_a_longer_config_reopens_a_run_that_has_ended(name: str) -> None:
     assert run.join("a", REEFS).phase == run.join("late", NAMED_DESERTS).phase == ENDED
     assert run.join("late", replace(REEFS, epochs=2)).phase == ENDED
     news = run.join(name, replace(REEFS, epochs=6))
-    assert (news.phase, news.run.budget) == (TRAINING, 600)
+    assert (news.phase, news.run.budget) == (INITIAL, 600), "it was stopped before version 0"
 
 
 def test_trainer_beside_a_whole_loop_ends_the_run_whichever_comes_first() -> None:
@@ -295,7 +295,8 @@ def test_trainer_beside_a_whole_loop_ends_the_run_whichever_comes_first() -> Non
         run = Run()
         for name, job in zip("ab", order, strict=True):
             run.join(name, job)
-        assert run.core.state.length.limit(run.core.run) == 320
+        length = run.core.state.length
+        assert length.total(run.core.run) == 320 and not length.ends_with_loops(run.core.run)
 
 
 def test_first_sites_checkpoint_leaves_only_the_rest_to_train() -> None:

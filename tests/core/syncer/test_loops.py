@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -11,12 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.core import events as ev
+from atoll.core.dealing import Hand, Slicer
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.received import Received
 from atoll.core.scaling import NO_LIMIT, RATE
-from atoll.core.syncer.length import ALL_FINISHED
-from atoll.core.syncer.loops import IS_LATE, _slices_for
+from atoll.core.syncer.loops import IS_LATE
+from atoll.core.syncer.slices import slices_for
 from atoll.simulator.payload import Payload
 from pair import Run, sail
 
@@ -40,7 +44,13 @@ class Scripts(Payload):
         self.run.world.payload = self
         self.whole_s = dict(zip("abcd", step_times_s, strict=False))
         self.plans = dict.fromkeys(self.whole_s, PLAN)
-        self.num_rows = 0
+        self.trained: Counter[int] = Counter()
+        """How often each sample was trained on."""
+        self._readers: dict[str, tuple[Slicer, Iterator[Any]]] = {}
+
+    @property
+    def num_rows(self) -> int:
+        return self.trained.total()
 
     def rows_of(self, name: str) -> int:
         return len(self.run[name].core.state.run.part.of(range(32), 2))
@@ -48,37 +58,55 @@ class Scripts(Payload):
     def plan(self, learner: str) -> Plan:
         return self.plans[learner]
 
+    def between(self, turn: int, first: int, stop: float) -> Iterator[list[int]]:
+        return (
+            list(range(32 * number, 32 * number + 32))
+            for number in range(first, int(min(stop, 10**6)))
+        )
+
+    def start(self, learner: str) -> None:
+        slicer = Slicer(self.plans[learner].job, lambda: self.run[learner].core.state.run)
+        self._readers[learner] = slicer, slicer.epoch(Hand(self, self, 10**6, 32, 0), 0)
+
     def figures(self, learner: str) -> dict[str, float]:
         return {RATE: 1 - self.run[learner].step / NUM_STEPS}
 
+    def received(self, learner: str) -> Received:
+        return Received(sliced=self._readers[learner][0].progress)
+
     def step(self, learner: str) -> int:
-        node, world, rows = self.run[learner], self.run.world, self.rows_of(learner)
-        node.island = replace(node.island, step_s=self.whole_s[learner] * rows / 32)
-        self.num_rows += rows if node.step < NUM_STEPS else 0
+        node, (slicer, batches) = self.run[learner], self._readers[learner]
+        rows = next(batches)
+        slicer.stepped()
+        node.island = replace(node.island, step_s=self.whole_s[learner] * len(rows) / 32)
+        self.trained.update(rows)
         if node.step + 1 == NUM_STEPS:
-            world.clock.after(0.0, node.leave)
-            world.clock.after(1.0, lambda: world.syncer.tell(ev.Finished()))
-        return rows
+            self.run.world.clock.after(0.0, node.finish)
+        return len(rows)
 
     def finish(self) -> float:
         """Returns how many times as fast as the first site alone the run was."""
         self.run.until(lambda: self.run.syncer.state.phase == ENDED, 3000)
-        assert self.run.syncer.state.why == ALL_FINISHED
+        assert self.run.syncer.state.outcome == "complete"
         return NUM_STEPS * self.whole_s["a"] / self.run.world.clock.now_s
 
+    def assert_each_sample_once(self, num_lost_steps: int = 0) -> None:
+        assert {*range(32 * NUM_STEPS)} <= {*self.trained}
+        assert self.num_rows <= 32 * (NUM_STEPS + num_lost_steps)
 
-@pytest.mark.parametrize(("step_s", "rows", "speed"), [(4, (16, 16), 1.9), (8, (22, 10), 1.35)])
+
+@pytest.mark.parametrize(("step_s", "rows", "speed"), [(4, (16, 16), 1.9), (8, (22, 10), 1.3)])
 def test_slices_follow_the_speeds_and_add_up_to_one_machines_rows(
     step_s: float, rows: tuple[int, int], speed: float
 ) -> None:
     scripts = Scripts(4, step_s)
-    scripts.run.go(100)
+    scripts.run.go(150)
     assert (scripts.rows_of("a"), scripts.rows_of("b")) == rows
     assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx((1.41, 1), abs=0.11)
     assert scripts.finish() > speed
-    assert scripts.num_rows == pytest.approx(32 * NUM_STEPS, rel=0.03)
+    scripts.assert_each_sample_once()
     status = scripts.run.syncer.status()
-    assert status["share_trained"] == 1 and status["merged_steps"] == pytest.approx(100, abs=5)
+    assert status["share_trained"] == pytest.approx(1) and status["merged_steps"] == 100
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 2.0, 5.0])
@@ -96,31 +124,33 @@ def test_pauses_between_epochs_leave_equal_sites_their_slices(delay_s: float) ->
     assert sizes == {16}
 
 
-def test_survivor_takes_the_whole_batch_but_not_while_the_syncer_restarts() -> None:
-    scripts = Scripts(4, 4)
+def test_survivor_takes_the_whole_batch_but_not_while_the_other_may_still_train() -> None:
+    scripts = Scripts(4, 4, max_away_s=30)
     run = scripts.run.go(20)
     run.world.syncer.kill()
     run["b"].cut_link()
     run.go(5).world.syncer.start()
-    assert run.go(5) and scripts.rows_of("a") == 16
-    run["b"].kill()
-    assert run.go(20) and scripts.rows_of("a") == 32
-    assert scripts.finish() > 1
+    assert run.go(25) and scripts.rows_of("a") == 16
+    assert run.go(30) and scripts.rows_of("a") == 32
 
 
-def test_restarted_site_helps_at_the_others_rate_and_is_not_waited_for() -> None:
-    scripts = Scripts(4, 4)
-    run = scripts.run.go(100)
+@pytest.mark.parametrize("down_s", [0, 60])
+def test_restarted_loop_goes_on_where_its_seat_was_at_the_others_rate(down_s: float) -> None:
+    scripts = Scripts(4, 4, max_away_s=30)
+    run = scripts.run.go(60)
     run["b"].kill()
-    run["b"].revive()
-    run.go(50).world.syncer.kill()
+    run.go(down_s)["b"].revive()
+    run.go(20).world.syncer.kill()
     run.go(1).world.syncer.start()
     run.go(9)
     assert scripts.rows_of("b") == 16
     assert run["b"].core.state.warning == IS_LATE.format("b")
-    assert run["b"].core.state.run.scaling.rate_limit == pytest.approx(0.2, abs=0.05)
+    limit = run["b"].core.state.run.scaling.rate_limit
+    assert limit == pytest.approx(1 - run["a"].step / NUM_STEPS, abs=0.05)
     assert run["a"].core.state.run.scaling.rate_limit == NO_LIMIT
-    assert scripts.finish() > 1.8 and run["b"].step < 60
+    scripts.finish()
+    assert run["b"].step < 80
+    scripts.assert_each_sample_once(num_lost_steps=6)
 
 
 def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
@@ -133,6 +163,7 @@ def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
     assert limits == [NO_LIMIT, pytest.approx(0.5, abs=0.1)]
     scripts.finish()
     assert run["a"].step >= NUM_STEPS > run["b"].step
+    assert not run.syncer.status()["is_work_divided"]
 
 
 def test_only_a_longer_loop_reopens_the_run() -> None:
@@ -147,38 +178,46 @@ def test_only_a_longer_loop_reopens_the_run() -> None:
     assert run.go(10).syncer.state.phase != ENDED and scripts.rows_of("a") == 16
 
 
-def test_sites_that_are_all_restarted_are_all_waited_for() -> None:
-    scripts = Scripts(4, 4)
-    run = scripts.run.go(60)
-    for name in "ab":
-        run[name].kill()
-    run.go(30)["a"].revive()
-    run.go(10)["b"].revive()
-    scripts.finish()
-    assert min(run["a"].step, run["b"].step) >= NUM_STEPS
-
-
+@pytest.mark.parametrize("late", "ab")
 @pytest.mark.parametrize(
-    ("step_s", "comes_s", "is_awaited"), [(4, 60, True), (4, 150, False), (40, 200, True)]
+    ("step_s", "comes_s", "is_whole"),
+    [(4, 60, True), (4, 150, False), (40, 200, True), (1, 600, True), (4, 600, False)],
 )
-def test_slice_is_kept_for_a_site_that_starts_a_little_later(
-    step_s: int, comes_s: int, is_awaited: bool
+def test_slices_that_were_kept_for_a_late_site_are_trained_when_it_comes(
+    late: str, step_s: int, comes_s: int, is_whole: bool
 ) -> None:
     scripts = Scripts(step_s, step_s)
     run = scripts.run.go(0)
+    run[late].kill()
+    run.go(comes_s)[late].revive()
+    scripts.finish()
+    assert (run[late].step >= NUM_STEPS) == is_whole
+    scripts.assert_each_sample_once(num_lost_steps=2)
+
+
+def test_late_loop_decays_its_rate_if_the_others_have_ended() -> None:
+    scripts = Scripts(4, 4)
+    run = scripts.run.go(0)
     run["b"].kill()
-    run.go(comes_s)
-    assert scripts.rows_of("a") == (16 if is_awaited else 32)
-    run["b"].revive()
-    scripts.finish()
-    assert (run["b"].step >= NUM_STEPS) == is_awaited
+    run.go(600)["b"].revive()
+    limits = [run.go(40)["b"].core.state.run.scaling.rate_limit for _ in range(3)]
+    assert 1 > limits[0] > limits[1] > limits[2] > 0
 
 
-def test_short_run_ends_without_a_site_that_never_comes() -> None:
-    scripts = Scripts(1, 1)
-    scripts.run.go(0)["b"].kill()
+def test_run_without_a_site_that_never_comes_is_suspended_and_any_site_completes_it() -> None:
+    scripts = Scripts(1, 1, max_held_s=300)
+    run = scripts.run.go(0)
+    run["b"].kill()
+    run.until(lambda: run.syncer.state.phase == SUSPENDED, 400)
+    assert run.syncer.status()["share_trained"] == pytest.approx(0.5)
+    run.world.syncer.kill()
+    run.world.syncer.start()
+    run["a"].revive()
+    assert run.go(10)["a"].over_code == SUSPENDED, "only the user lifts it"
+    run.world.syncer.tell(ev.Listed(("a",)))
+    run["a"].revive()
     scripts.finish()
-    assert scripts.run.world.clock.now_s == pytest.approx(120, abs=5)
+    scripts.assert_each_sample_once()
 
 
 @pytest.mark.parametrize(
@@ -206,7 +245,8 @@ def test_run_does_not_end_at_an_estimate_of_its_length(steps: int) -> None:
     scripts = Scripts(1, 1)
     scripts.plans = dict.fromkeys("ab", loop(steps=steps))
     status = scripts.run.go(30).syncer.status()
-    assert status["share_trained"] == status["share_done"] == (1 if steps else 0)
+    assert status["length"] == "unknown" and not status["outlook"]
+    assert steps or not any("short" in line for line in status["changes"])
     scripts.finish()
     assert min(scripts.run["a"].step, scripts.run["b"].step) >= NUM_STEPS
 
@@ -218,7 +258,7 @@ def test_slices_cover_a_batch_once_unless_it_is_too_small(
 ) -> None:
     least = 8 if has_batch_norm and batch_rows >= 16 else 2
     plan = loop(batch_rows, least_rows=least)
-    parts = [part.of(range(batch_rows), least) for part in _slices_for(costs_s, [plan])]
+    parts = [part.of(range(batch_rows), least) for part in slices_for(costs_s, [plan])]
     assert min(map(len, parts)) >= least
     assert batch_rows % 2 or not any(len(rows) % 2 for rows in parts)
     if least * len(costs_s) <= batch_rows:

@@ -6,6 +6,7 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.syncer.state import TRAINING
 from pair import HandSyncer, codes, refusals_in
 
 LEASE_S = 120.0
@@ -58,15 +59,13 @@ def test_site_that_has_given_up_is_missed_but_not_waited_for() -> None:
     lose_for_good(syncer, "b", "a", "c")
     syncer.leave("a")
     syncer(ev.GaveUp("c"))
-    state = syncer.core.state
-    assert not state.is_deserted() and state.is_deserted(patience_s=LEASE_S)
+    assert syncer.core.state.phase == TRAINING, "b may come back"
     syncer(ev.GaveUp("b"))
+    assert syncer.core.state.phase == TRAINING, "a's command may have failed too"
+    syncer(ev.Finished("a", steps=1))
     syncer.crash()
-    state = syncer.core.state
-    assert sorted(missing(syncer)) == ["b", "c"] and state.is_deserted()
-    assert state.is_abandoned(M=3) and not state.is_abandoned(M=4), "one may be in a queue"
-    syncer.join("b", "repaired")
-    assert not state.is_deserted()
+    assert sorted(missing(syncer)) == ["b", "c"]
+    assert syncer.core.state.stop.cause == "nobody_left"
 
 
 def test_only_missing_or_away_sites_can_be_retired() -> None:
@@ -171,15 +170,3 @@ def test_status_explains_how_to_continue_after_all_learners_left() -> None:
     for name in ("a", "b"):
         syncer.say(name, leaving="its loop is over", is_done=True)
     assert "restart the sites, or end the run" in syncer.core.status()["waiting"]
-
-
-@pytest.mark.parametrize("data", ["iid", "non-iid"])
-@pytest.mark.parametrize("is_done", [True, False])
-def test_run_is_deserted_once_all_sites_have_left_on_purpose(data: str, is_done: bool) -> None:
-    syncer = HandSyncer("a", "b", run={"data": data})
-    syncer.leave("a")
-    assert not syncer.core.state.is_deserted()
-    syncer.say("b", leaving="its reason", is_done=is_done)
-    assert syncer.core.state.is_deserted() == is_done
-    syncer.crash()
-    assert syncer.core.state.is_deserted() == is_done

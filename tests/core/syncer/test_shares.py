@@ -15,6 +15,7 @@ from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings, SettingsError
+from atoll.core.syncer.ledger import Amounts, Count
 from atoll.core.syncer.status import CoreStatus
 from atoll.simulator.payload import Payload
 from pair import Run, sail
@@ -161,7 +162,7 @@ def test_run_is_as_long_as_its_slowest_data_needs() -> None:
 
 
 @pytest.mark.parametrize("how", ["kill", "leave"])
-def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> None:
+def test_model_is_held_for_a_missing_site_and_then_the_run_is_suspended(how: str) -> None:
     run, loops = started(1, 1, **NON_IID, **STEPS, max_held_s=300.0)
     run.go(100)
     getattr(run["b"], how)()
@@ -169,7 +170,8 @@ def test_model_is_held_for_a_missing_site_and_then_the_run_ends(how: str) -> Non
     assert loops.moved["a"] <= loops.moved["b"] + 12 and run["a"].step > 290
     waiting = run.syncer.status()["waiting"]
     assert "the data of b is missing" in waiting and "atoll remove RUN b" in waiting
-    assert ended(run)["why"] == "the data of b was missing for 300 s"
+    run.until(lambda: run.syncer.state.outcome == "suspended")
+    assert "waited 5 min for b" in run.syncer.state.why
     assert 400 < run.now_s < 450 and loops.moved["a"] <= loops.moved["b"] + 12
 
 
@@ -219,11 +221,18 @@ def test_epochs_over_own_data_count_by_size_from_the_start() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "cut_link", "stall"])
-def test_shards_in_epochs_finish_without_a_site(fault: str) -> None:
+def test_own_data_in_epochs_is_suspended_without_a_site_until_that_is_removed(fault: str) -> None:
     run, _ = own_data_in_epochs()
     run.go(100)
     getattr(run["b"], fault)(*[10_000] * (fault == "stall"))
-    assert "is trained" in ended(run)["why"] and run.now_s < 450
+    assert run.go(350).syncer.status()["seen"]["a"]["passes"] >= 2.85, "a isn't held meanwhile"
+    run.until(lambda: run.syncer.state.outcome is not None, 6000)
+    assert run.syncer.state.outcome == "suspended" and " b" in run.syncer.state.why
+    run["b"].kill()
+    run.go(200).world.syncer.tell(ev.Listed(("a",)))
+    run.world.syncer.tell(ev.RetireAsked("b"))
+    run["a"].revive()
+    assert ended(run)["outcome"] == "complete"
 
 
 @pytest.mark.slow
@@ -274,8 +283,8 @@ def test_first_site_does_not_use_up_a_short_run() -> None:
     joins_late(run, "b", 100)
     run.go(95)
     status = run.syncer.status()
-    assert status["merged_steps"] == 30 and "half of the budget is kept" in status["remark"]
-    assert loops.moved["a"] > 70, "nothing is held meanwhile"
+    assert status["share_trained"] == 0.5 and "half of the budget is kept" in status["remark"]
+    assert run["a"].step == 30, "further steps would make the run longer than its config"
     assert ended(run)["seen"]["b"]["counted"] >= 30
 
 
@@ -347,3 +356,9 @@ def test_fingerprints_leases_and_the_run_file_overrule_the_signs() -> None:
 def test_settings_that_cannot_work_are_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=next(iter(wrong))):
         RunSettings("run", "layout", **wrong)
+
+
+def test_one_dataset_does_not_make_up_for_another() -> None:
+    ahead, behind = Amounts(due=100, merged=150, trained=150), Amounts(100, 30, 40)
+    count = Count(Amounts(200, 180, 190), (ahead, behind))
+    assert (count.merged, count.trained) == (130, 140)

@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import atoll
-from atoll.core.job import BatchSlice, Job, RunRules, assign
+from atoll.core.job import NO_SLICE, BatchSlice, Job, RunRules, Stretch, assign
 from atoll.core.messages import Granted, RunProgress
 from atoll.core.order import EpochOrder
 from atoll.core.plans import Plan
@@ -226,11 +226,39 @@ def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
     found = training_draws()
     loader = None if found is None else found.loader
     job = Job(ends_itself=True) if loader is None else job_of(loader, ends_itself=True)
-    dealer = Process(RunProgress(part=part, seat=seat), seat).dealer(job)
+    stretches = (Stretch(0, job.global_batch_size, part),) if part.size < 1 else ()
+    dealer = Process(RunProgress(part=part, seat=seat, stretches=stretches), seat).dealer(job)
     dealer.follow([model], loader)
-    dealer.stepped()
-    dealer.stepped()
+    for _ in range(2):
+        dealer.slicer.stepped()
+        dealer.stepped()
     return dealer
+
+
+@pytest.mark.parametrize("num_workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_restarted_loop_trains_what_its_seat_still_owes(num_workers: int) -> None:
+    """The second seat has no slice of batches 30 to 39. Its loop is killed after 20 steps."""
+    half = BatchSlice(0.5, 1)
+    stretches = (Stretch(0, 8, half), Stretch(240, 8, NO_SLICE), Stretch(320, 8, half))
+
+    def train(heard: RunProgress, num_steps: int) -> tuple[list[int], int]:
+        new_process()
+        loader = loader_of(batch_size=8, shuffle=True, num_workers=num_workers)
+        dealer = Process(heard, heard.seat).dealer(job_of(loader, ends_itself=True))
+        dealer.share(loader)
+        rows = []
+        for batch in islice(loader, num_steps):
+            rows += batch
+            dealer.slicer.stepped()
+        assert dealer.slicer.progress is not None
+        return rows, dealer.slicer.progress.position
+
+    order, _ = train(RunProgress(stretches=(Stretch(0, 8, BatchSlice()),)), 50)
+    before, position = train(RunProgress(seat=1, stretches=stretches), 20)
+    assert position == 20 * 8, "prefetched batches don't count"
+    after, _ = train(RunProgress(seat=1, stretches=stretches, position=position), 20)
+    owed = [half.of(order[8 * n : 8 * n + 8], 2) for n in (*range(30), *range(40, 50))]
+    assert before + after == [row for batch in owed for row in batch]
 
 
 @pytest.mark.parametrize("kind", ["a shuffle", "a generator", "endless"])

@@ -11,7 +11,7 @@ import pytest
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.core.messages import RunProgress
-from atoll.jobs.streams import MOST_SKIPPED, Seat, divide_stream
+from atoll.jobs.streams import MOST_SKIPPED, StreamSeat, divide_stream
 
 
 class Numbers(IterableDataset[int]):
@@ -25,10 +25,10 @@ class Numbers(IterableDataset[int]):
 
 def seated(
     number: int, num_seats: int, start: int = 0, added_at: tuple[int, ...] = (), **options: Any
-) -> tuple[Seat, DataLoader[Any]]:
-    seat = Seat(RunProgress(seat=number, added_at=added_at), num_seats, start, margin=0)
+) -> tuple[StreamSeat, DataLoader[Any]]:
+    seat = StreamSeat(RunProgress(seat=number, added_at=added_at), num_seats, start, margin=0)
     loader = DataLoader(options.pop("stream", None) or Numbers(), None, **options)
-    divide_stream(loader, Seat(RunProgress(), 2, 0, 0), life=1)  # an earlier training
+    divide_stream(loader, StreamSeat(RunProgress(), 2, 0, 0), life=1)  # an earlier training
     divide_stream(loader, seat, life=2)
     return seat, loader
 

@@ -94,7 +94,7 @@ def _hook(name: str, module: Any) -> None:
 
 def _refuse(*_: object) -> None:
     why = f"the command trains with {sys.executable}, which can't import Atoll: install it there"
-    _tell("mistake", why)
+    _tell("outcome", json.dumps(["Refused", {"why": why}]))
     raise SystemExit(why)
 
 

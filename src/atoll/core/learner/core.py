@@ -239,7 +239,7 @@ class LearnerCore:
             case ev.JoinAsked():
                 state.enter(JOINING)
                 state.process, state.plan = event.process, event.plan
-                state.training = event.training
+                state.training, state.resumes = event.training, event.resumes
                 state.own = UNREAD if event.may_use_own else UNUSED
                 state.beat_at_s = state.now_s + self.settings.beat_s
                 self._out.add(CONNECT)
@@ -271,6 +271,8 @@ class LearnerCore:
                 self._must_report = True
             case ev.BusyOver():
                 state.busy, state.stepped_s = "", state.now_s
+            case ev.SignOfLife():
+                state.signs_of_life += 1
             case ev.Trouble():
                 self._trouble(event)
             case ev.LeaveAsked():
@@ -295,6 +297,7 @@ class LearnerCore:
                 versions=state.versions,
                 plan=state.plan,
                 training=state.training,
+                resumes=state.resumes,
             )
             self._out.add(fx.Say(asking, Reason("asks")))
             return
@@ -327,6 +330,8 @@ class LearnerCore:
             origins=state.origins,
             tokens_before=state.tokens_before,
             received=state.loop.received,
+            steps_before=state.steps_before,
+            signs_of_life=state.signs_of_life,
         )
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
@@ -395,7 +400,7 @@ class LearnerCore:
         state.coding, state.initial_digest = news.coding, news.initial_digest
         state.is_asked_for_initial = news.initialise and not state.begun
         if news.run.must_stop and not state.run.must_stop:
-            self._out.note("finishing", "the run is ending: sending the remaining work")
+            self._out.note("finishing", "this site's part is trained: waiting for the run")
         state.run = news.run._replace(done_step=state.steps_before + news.run.done_step)
         if news.phase == ENDED and not state.ended_why:
             state.ended_why = f"the run is over: {news.why}"

@@ -162,10 +162,12 @@ class LearnerState:
     stepped_s: float = 0.0
     """When the last step ended."""
     busy: str = ""
+    signs_of_life: int = 0
     troubles: list[str] = field(default_factory=list)
     """This learner's own problems, as codes from `syncer/causes.py`."""
     plan: Plan | None = None
     training: str = ""
+    resumes: bool = False
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
     is_too_slow: bool = False

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from atoll.core.reasons import OLD_COPY, Reason
+from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
 from atoll.core.sync_interval import Speeds, SyncInterval
 from atoll.core.syncer.roster import AWAY
 from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Missing, Rival, SyncerState
@@ -17,7 +17,7 @@ from atoll.core.syncer.weights import MISCOUNTED
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"
-TOO_SLOW = "too_slow"
+TOO_SLOW, ALL_MISSING = "too_slow", "all_missing"
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
 CAUSES = {
@@ -40,6 +40,7 @@ CAUSES = {
     UNMERGED: "little of the recent training of {who} has reached the model. See its log",
     MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
     "back: atoll remove RUN {first}",
+    ALL_MISSING: "missing {who}. Check the affected machines and their logs",
 }
 """The message for each cause code, most important first."""
 TOLD = (UNSENT, LOSSY)
@@ -118,6 +119,11 @@ def causes_of(
     lossy = [member.name for member in members if LOSSY in member.said.troubles]
     explained = {*too_slow, *unsent, *lossy}
     unmerged = _blamed_for(UNMERGED, blamed)
+    is_sent_away = bool(state.stopped_why) or state.phase == SUSPENDED
+    has_finished = any(site.has_finished for site in state.sites.values())
+    is_anybody_left = not is_sent_away and (
+        has_finished or any(each.state != AWAY for each in members)
+    )
     sites_by_cause: dict[str, Mapping[str, str] | Sequence[str]] = {
         OLD_COPY: with_newer_copy,
         DISPUTED: _refused_lately(state.rivals, now_s),
@@ -128,7 +134,8 @@ def causes_of(
         LOSSY: lossy,
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
         UNMERGED: {name: share for name, share in unmerged.items() if name not in explained},
-        MISSING: {} if state.stopped_why else missing,  # then the run itself has sent them away
+        MISSING: missing if is_anybody_left else {},
+        ALL_MISSING: {} if is_anybody_left or is_sent_away else missing,
     }
     causes = [(code, sites_by_cause[code]) for code in CAUSES if sites_by_cause[code]]
     troubles: dict[str, str] = {}  # each site's most important cause

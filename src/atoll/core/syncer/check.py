@@ -41,16 +41,24 @@ def note(state: SyncerState, member: Member) -> Member | None:
     is_new = received.checksum and received.sample not in member.samples
     if not is_new or len(member.samples) >= MOST_SAMPLES:
         return None
-    member.samples[received.sample] = received.checksum
-    if state.length.loops.have_overlapped:  # on purpose
+    is_of_earlier_life = member.said.steps_before > 0 and not member.samples
+    member.samples[received.sample] = "" if is_of_earlier_life else received.checksum
+    # Slices may overlap on purpose. And when a life ends, its batches are dealt to other sites.
+    if state.loops.have_overlapped or is_of_earlier_life:
         return None
     others = [other for other in state.trusted() if other is not member]
-    others = [other for other in others if received.sample in other.samples]
+    salt = _salt_of(received.checksum)
+    others = [other for other in others if _salt_of(other.samples.get(received.sample, "")) == salt]
     for other in others:
         if other.samples[received.sample] == received.checksum:
             return other
     state.tally.compared += len(others)
     return None
+
+
+def _salt_of(checksum: str) -> str | None:
+    """Samples with different salts always differ, which shows nothing (`jobs/inputs.py`)."""
+    return checksum.rpartition("-")[0] if checksum else None
 
 
 def same_batches(one: Member, other: Member) -> Reason:

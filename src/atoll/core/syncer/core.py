@@ -28,8 +28,9 @@ this round from a's side.
     shares.py    whose data counts      with iid.py (whether the sites' data is IID)
     scaling.py   the learning rate
     phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
-    length.py    how long the run is    with stalls.py (it ends even if nothing is trained)
-    leases.py    who trains on what     with loops.py (slices of batches), seats.py (streams)
+    length.py    how long the run is    with loops.py (if plain loops decide that)
+    verdict.py   when and how it ends   with ledger.py (the count), stalls.py (sites that hang)
+    seats.py     who trains on what     with leases.py (batches), slices.py (slices of batches)
     check.py     what the models received
     news.py      what learners are told
 
@@ -56,9 +57,9 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.events import NEVER
-from atoll.core.reasons import ENDED, Reason
+from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import intervals, loops, progress, scaling, shares, stalls
+from atoll.core.syncer import intervals, loops, progress, scaling, shares, stalls, verdict
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.leases import MOST_AHEAD, fields_of
 from atoll.core.syncer.members import Members
@@ -66,7 +67,7 @@ from atoll.core.syncer.news import news_for
 from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LIVE, Member
 from atoll.core.syncer.rounds import Rounds
-from atoll.core.syncer.state import FINISHING, SyncerState, check_restored, new_state
+from atoll.core.syncer.state import FINISHING, Stop, SyncerState, check_restored, new_state
 from atoll.core.syncer.status import CoreStatus, status_of
 from atoll.core.syncer.weights import BEYOND_COUNT, BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
 
@@ -119,7 +120,7 @@ class SyncerCore:
             life_end_s,
             self._rounds.next_deadline_s(),
             state.initialise_at_s,
-            loops.next_deadline_s(state, self.run),
+            verdict.next_deadline_s(state, self.run),
         )
 
     def snapshot(self) -> SyncerState:
@@ -185,11 +186,13 @@ class SyncerCore:
             case ev.RetireAsked():
                 self._members.retire(event.learner)
             case ev.Finished():
-                state.has_site_finished = True
+                self._members.finished(event.learner, event.steps)
+            case ev.Listed():
+                self._members.listed(event)
             case ev.GaveUp():
                 self._members.gave_up(event.learner)
             case ev.StopAsked():
-                self._phases.stop(event.why)
+                self._phases.stop(Stop("stopped", event.why or "somebody stopped it"))
             case ev.Tick():
                 self._tick()
             case ev.RecordRecovered():
@@ -266,7 +269,7 @@ class SyncerCore:
         state.count_tokens(member, said.tokens, said.step)
         num_steps = said.step - member.step
         member.step, member.step_s, member.stepped_s = said.step, said.step_s, state.now_s
-        loops.note_step(member)
+        loops.note_report(state, self.run, member)
         site = state.sites.get(member.name)  # guests have none
         if site is not None and said.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
@@ -393,6 +396,8 @@ class SyncerCore:
         self._out.apply(record.kind, record.fields)
         if record.kind == "phase":
             self._phases.entered()
+            if self.state.phase == SUSPENDED:
+                self._members.suspended()
         elif record.kind == "retired":
             self._out.note("retired", f"{record.fields['learner']} is retired")
         elif record.kind == "lease":
@@ -406,6 +411,8 @@ class SyncerCore:
         self._members.restarted()
         self._rounds.restarted()
         self._phases.restarted()
+        if state.phase == SUSPENDED:  # the log may end just after that record
+            self._members.suspended()
         num_members = len(state.roster.everybody())
         text = f"the syncer was restarted (epoch {state.epoch}); sites expected back: {num_members}"
         self._out.note("restarted", text)

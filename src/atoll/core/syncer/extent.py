@@ -10,7 +10,6 @@ import math
 
 from atoll.core.arithmetic import total
 from atoll.core.quality import LAST_ROUND, UNKNOWN, Extent, is_short, outlook
-from atoll.core.reasons import ENDED
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, UNCHECKED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.state import SyncerState
@@ -19,37 +18,42 @@ from atoll.core.syncer.state import SyncerState
 def expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Extent:
     """With equal sites, and rounds as long as they are now."""
     length, num_sites = state.length, max(settings.M, len(state.trusted()))
-    worths = [length.worth_of(name, plan, run) for name, plan in length.plans.items()]
-    worth = math.fsum(worths) / max(1, len(worths))
+    plans = list(length.plans.values())
+    worth = math.fsum(map(length.worth_of, plans)) / max(1, len(plans))
     if run.unit == "tokens":
         worth = state.usual_step.tokens
-    may_grow = len(worths) < settings.M and any(plan.job.epochs for plan in length.plans.values())
-    if not worth or may_grow:  # with the other sites' data
+    may_grow = len(plans) < settings.M and any(plan.job.epochs for plan in plans)
+    if not (worth and length.total(run)) or may_grow:  # with the other sites' data
         return UNKNOWN
     steps = round((length.skipped(run) + length.total(run)) / worth / num_sites)
+    if length.ends_with_loops(run):
+        steps = max(plan.job.total_steps for plan in plans)
     needed_steps = 0 if state.interval.is_awaiting else state.interval.steps
     return _extent(
         state, num_sites, steps, settings.rounds_within(steps, needed_steps) + LAST_ROUND
     )
 
 
-def remarks(state: SyncerState, run: RunSettings) -> list[str]:
-    """For the summary of a run that has ended: what to expect of its model, if it was short."""
-    found = _so_far(state, run)
-    if state.phase != ENDED or not is_short(found):
+def remarks(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """For the summary of a complete run: what to expect of its model, if it was short."""
+    found = _so_far(state, settings, run)
+    if state.outcome != "complete" or not is_short(found):
         return []
     return [f"each site took {found.steps:,} steps, with {found.rounds:,} merges: {outlook(found)}"]
 
 
-def _so_far(state: SyncerState, run: RunSettings) -> Extent:
+def _so_far(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Extent:
     """By the work that is in the model."""
     steps = [site.steps for site in state.sites.values() if site.steps]
     if not (steps and state.spent):
         return UNKNOWN
     whole = 1 + state.length.skipped(run) / state.spent
     rounds = total(fragment.version for fragment in state.fragments) / len(state.fragments)
-    site_steps = math.fsum(steps) / len(steps)
-    return _extent(state, len(steps), round(whole * site_steps), round(whole * rounds))
+    # A site that replaces another has its seat, or leaves the other's empty.
+    num_seated = len([seat for seat in state.seats.taken.values() if seat.site and seat.work])
+    num_sites = min(len(steps), max(settings.M, num_seated))
+    site_steps = math.fsum(steps) / num_sites
+    return _extent(state, num_sites, round(whole * site_steps), round(whole * rounds))
 
 
 def _extent(state: SyncerState, num_sites: int, steps: int, rounds: int) -> Extent:

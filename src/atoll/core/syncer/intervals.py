@@ -202,7 +202,7 @@ def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step
     """
     training = [member for member in members if member.step and member.step_s]
     if run.unit == "steps":
-        per_s = math.fsum(state.worth_of(member, run) / member.step_s for member in training)
+        per_s = math.fsum(state.worth_of(member) / member.step_s for member in training)
     else:
         per_s = math.fsum(member.tokens_per_s for member in training)
     length = state.length.total(run)

@@ -20,8 +20,8 @@ setting `data`, or with commands that name different data. Three epochs, for exa
     d           moors.jsonl         100        adds       3,900
     e           reefs.jsonl         799        is refused         see `undeclared`
 
-**There are two kinds of length.** A `Budget` is a count, at which the run ends its loops. With
-`WholeLoops`, the loops end the run, and the length is only an estimate for showing progress.
+**Trainers and plain loops differ.** The run stops a trainer when the length is trained. A plain
+loop ends by itself, and its length is only a guess until then (`loops.py`).
 
 **The unit** is tokens if the run file says so, and otherwise rows. If the first site doesn't say
 how many rows its steps have, all steps count as one. The unit never changes, because the log has
@@ -30,14 +30,12 @@ amounts in it. People are shown steps of the largest founder's config (`in_confi
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from atoll.core.arithmetic import total
-from atoll.core.events import NEVER
-from atoll.core.job import MARKED, WHOLE, BatchSlice, Job
+from atoll.core.job import Job
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET, RunSettings
@@ -45,8 +43,6 @@ from atoll.core.settings import LARGEST_BUDGET, RunSettings
 DataRule = Literal["auto", "own", "same"]
 FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
 """What a trusted site's job does to the length when the site joins."""
-FIRST, ON_TIME, LATE = "first", "on_time", "late"
-"""When a site has begun its whole loop, compared with the others."""
 
 NO_LENGTH = Reason(
     "no_length",
@@ -61,65 +57,6 @@ OTHER_DATA = (
     "same files, and a seed for any split or shuffle. If the difference doesn't matter, set "
     'data = "same" under [run]'
 )
-ALL_TRAINED = "the run's data is trained"
-ALL_FINISHED = "the training has finished at every site"
-"""Why a run ends whose loops have all ended by themselves, as with early stopping."""
-
-
-class Budget:
-    """The run ends when its length is trained. Every step of every site counts in full."""
-
-    def limit(self, length: int) -> int:
-        """The progress at which the sites are stopped; 0 if they never are."""
-        return length
-
-    def share_of(self, name: str) -> float:
-        """The part of a step of the run that this site does, when it takes a step."""
-        return 1.0
-
-    @property
-    def divides_work(self) -> bool:
-        """Whether a site does less than it would alone."""
-        return True
-
-
-@dataclass(slots=True)
-class WholeLoops:
-    """The run ends when its sites' loops have. It has the methods of `Budget`. See `loops.py`."""
-
-    on_time: list[str] = field(default_factory=list)
-    late: list[str] = field(default_factory=list)
-    finished: list[str] = field(default_factory=list)
-    began_s: float = -NEVER
-    """When the last site that was on time joined."""
-    crew: list[str] = field(default_factory=list)
-    """The sites that divide each batch, in the order of their `slices`."""
-    slices: list[BatchSlice] = field(default_factory=list)
-    """After the crew's come those that are kept for sites which haven't joined yet."""
-    have_overlapped: bool = False
-    """Whether the batch has ever been too small to give each site a slice of its own."""
-
-    def limit(self, length: int) -> int:
-        """See `Budget`."""
-        return 0
-
-    def share_of(self, name: str) -> float:
-        """See `Budget`."""
-        if name not in self.crew:
-            return 1 / max(1, len(self.slices or self.on_time))
-        return self.slice_of(name).size / math.fsum(part.size for part in self.slices)
-
-    @property
-    def divides_work(self) -> bool:
-        """See `Budget`."""
-        return bool(self.crew)
-
-    def slice_of(self, name: str) -> BatchSlice:
-        """A site's part of each batch."""
-        return self.slices[self.crew.index(name)] if name in self.crew else WHOLE
-
-
-BUDGET = Budget()
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,37 +88,39 @@ class Length:
     """The same for the largest step of a config, before its batch was divided."""
     planned: int = 0
     """What the plans come to."""
-    adds_up: bool = False
-    """Whether that has epochs over more than one data set."""
+    by_dataset: dict[str, int] = field(default_factory=dict)
+    """What the epochs over each dataset come to."""
     resumed: int = 0
     """How much of it the checkpoint had already trained whose weights the run begins with."""
     checkpoint: Plan = field(default_factory=Plan)
     """The plan of the site that has loaded it."""
     extra: int = 0
-    """How much longer the run is: for non-IID data that was behind, or loops that began again."""
+    """How much longer the run is, for non-IID data that was behind."""
     has_whole_loops: bool = False
-    loops: WholeLoops = field(default_factory=WholeLoops)
 
     # ------------------------------------------------------------ how long the run is
 
-    def kind(self, run: RunSettings) -> Budget | WholeLoops:
-        """How the run ends."""
-        return self.loops if self.has_whole_loops and not run.budget else BUDGET
+    @property
+    def adds_up(self) -> bool:
+        """Whether the length has epochs over more than one dataset."""
+        return len(self.by_dataset) > 1
+
+    def ends_with_loops(self, run: RunSettings) -> bool:
+        """Whether the sites' loops end the run. Otherwise the run ends them."""
+        return self.has_whole_loops and not run.budget
 
     def total(self, run: RunSettings) -> int:
         """How much this run has to train; 0 until it has a length."""
         asked = self._asked(run)
         return asked - self.skipped(run) + self.extra if asked else 0
 
-    def limit(self, run: RunSettings) -> int:
-        """The progress at which the sites are stopped; 0 if they aren't."""
-        return self.kind(run).limit(self.total(run))
-
     def skipped(self, run: RunSettings) -> int:
         """What an earlier run or a checkpoint has done. It is no part of `total`, or of what is
         spent. Learners and people get it added to both, so that schedules go on where they were.
         """
-        asked = self.kind(run).limit(self._asked(run))  # whole loops start from their beginning
+        if self.ends_with_loops(run):  # they start from their beginning
+            return 0
+        asked = self._asked(run)
         if run.done_before or run.budget:
             return int(run.share_skipped * asked)
         return max(0, min(self.resumed, asked - 1))
@@ -194,12 +133,21 @@ class Length:
         """How much a step with so many rows counts. If they are unknown, as much as the largest."""
         return (step_size or self.step_size) if self.step_size else 1
 
-    def worth_of(self, name: str, plan: Plan | None, run: RunSettings) -> float:
-        """How much a site's step counts. Its loop may only do a part of each step."""
-        size = self.size_of(plan.assignment.step_size if plan else 0)
-        if plan is not None and plan.assignment.batch in MARKED:
-            return size
-        return self.kind(run).share_of(name) * size
+    def worth_of(self, plan: Plan | None) -> int:
+        """How much a site's step counts, if it has whole batches."""
+        return self.size_of(plan.assignment.step_size if plan else 0)
+
+    def dataset_of(self, name: str, plan: Plan) -> str:
+        """A word that a site shares with the sites whose data counts as the same."""
+        return _data_keys(self.plans | {name: plan}, self.data)[name]
+
+    def due_by_dataset(self, run: RunSettings) -> dict[str, float]:
+        """How much of each dataset's epochs this run has to train."""
+        if run.done_before:
+            return {key: (1 - run.share_skipped) * due for key, due in self.by_dataset.items()}
+        loaded = [name for name, plan in self.plans.items() if plan == self.checkpoint]
+        skipped = {self.dataset_of(name, self.checkpoint): self.resumed for name in loaded[:1]}
+        return {key: due - skipped.get(key, 0) for key, due in self.by_dataset.items()}
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
         """A part of the length as people see it: in tokens, or in steps of the largest config."""
@@ -231,8 +179,10 @@ class Length:
         if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
             return FOLLOWS
         if self._is_edited(plan.job, now):
-            may_edit = not now.has_ended or self._with(name, plan, EDITS, run) > self.planned
-            return EDITS if may_edit else FOLLOWS
+            # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
+            may_shorten = not (now.has_ended or (self.has_whole_loops and plan.job.ends_itself))
+            is_longer = self._with(name, plan, EDITS, run) > self.planned
+            return EDITS if may_shorten or is_longer else FOLLOWS
         is_known = name in self.plans and not plan.job.data.differs_from(self.plans[name].job.data)
         if now.has_ended or is_known or not plan.job.epochs:
             return FOLLOWS
@@ -285,6 +235,18 @@ class Length:
         if role == FOUNDS:
             self.begin_with(plan if is_first else self.checkpoint)
 
+    def hand_over(self, old: str, new: str) -> None:
+        """A site inherits a dataset. Without a fingerprint, that is known by the name of its site,
+        and would otherwise be added again.
+        """
+        if old in self.plans and new not in self.plans:
+            self.plans[new] = self.plans.pop(old)
+            self._add_up()
+
+    def recount(self) -> None:
+        """Work out the length again, for a snapshot that lacks some of it."""
+        self._add_up()
+
     def begin_with(self, plan: Plan) -> None:
         """The run begins with the weights of a site that has this plan."""
         share = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
@@ -293,7 +255,7 @@ class Length:
         self.checkpoint, self.resumed = plan, round(share * whole)
 
     def _amount_of(self, plan: Plan) -> int:
-        return plan.assignment.steps * self.size_of(plan.assignment.step_size)
+        return plan.assignment.steps * self.worth_of(plan)
 
     def _data_after(self, rule: str) -> DataRule:
         """Taking the setting away again mustn't shorten the run."""
@@ -319,8 +281,6 @@ class Length:
             if plan.assignment.steps and name not in loops
         }
         self.has_whole_loops = bool(loops) and not counted
-        if not self.has_whole_loops:
-            self.loops = WholeLoops()
         keys, fixed = _data_keys(self.plans, self.data), 0
         by_data: dict[str, int] = {}
         for name, plan in (counted or loops).items():
@@ -330,19 +290,7 @@ class Length:
             else:
                 fixed = max(fixed, amount)
         self.planned = min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
-        self.adds_up = len(by_data) > 1
-
-    def begin_loop(self, name: str, arrival: str, at_s: float, spent: int) -> None:
-        """A site has begun its whole loop."""
-        if arrival == FIRST:  # the whole loop is still to come
-            self.loops, self.extra = WholeLoops(), spent
-        loops = self.loops
-        loops.finished = [other for other in loops.finished if other != name]
-        if arrival == LATE:
-            loops.late = sorted({*loops.late, name})
-        else:
-            loops.on_time.append(name)
-            loops.began_s = at_s
+        self.by_dataset = by_data
 
 
 def _data_keys(plans: Mapping[str, Plan], rule: DataRule) -> dict[str, str]:

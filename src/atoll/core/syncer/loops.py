@@ -1,64 +1,56 @@
-"""Runs of loops that Atoll doesn't know. Each site goes through its whole loop, on a slice of every
-batch, and the run ends when the loops end.
+"""Runs of plain loops, which Atoll can't make longer or shorter. What does each seat owe?
 
-**Slices** add up to one batch, and follow the sites' speeds. An example with batches of 32 rows:
+    the loops are   if                                       each seat owes
+    sliced          they have the same data, and a loader    its slices of one loop (`slices.py`)
+    marked          their commands divide the batch/length   an M-th of one loop
+    own             the sites have their own data            one loop
+    duplicate       nothing divides the work, as in RL       nothing: any one loop is enough
 
-    who trains                          a     b
-    a, while b is still expected       16           b will do its half of these steps
-    a and b                            16    16
-    b turns out half as fast           22    10     now their steps take equally long
-    b is gone                          32
+**A loop that begins at its seat's beginning is *whole*.** It runs to its own end, and the run waits
+for it, however late it comes. Until a loop has ended, the length is only a guess.
 
-A new shape may make a script compile again, so slices only follow a clear gain. They stay as they
-are once a loop has ended, because that loop has done its part of every step. Sites with different
-data keep their whole batches.
+**Any other loop only trains what its seat still owes**, and is stopped then. If the seat owes
+nothing, the loop moves to a free seat that does. Its schedule is behind the run, and a high rate
+would undo what the whole loops gain as theirs decays. So it uses at most their learning rate.
+
+**If every loop has been restarted**, the oldest counts as whole. It may have resumed from its own
+checkpoint, and only its own end shows that. Otherwise the run is longer than its config.
 
 **If no time can be saved**, because a batch can't be sliced and the command has no marks, the sites
 are stopped when the second one joins. Only then is it known that they have the same data. Marks
 don't help a loop that reads a stream: each site would read its beginning.
 
 **Non-IID data** needs every site to train until the end (`shares.py`), which a whole loop can't do.
-So loops of different lengths over different data are stopped too. If their speeds differ instead,
-the run fails at its end.
-
-**Late sites.** A loop starts wherever its script starts. If a site is restarted while others train,
-or first comes more than `max_away_s` and `FIRST_STEPS` after them, it will reach its end long after
-they do. It helps meanwhile, but the run doesn't wait for it. Its schedule is behind too, and a high
-rate would undo what the others gain as theirs decays. So it uses at most their rate.
+So loops of different lengths over different data are stopped too.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from typing import Literal
 
 from atoll.core.arithmetic import total
 from atoll.core.changes import WHY_WHOLE
+from atoll.core.effects import Credit
 from atoll.core.events import NEVER
-from atoll.core.job import MARKED, BatchSlice
+from atoll.core.ids import PseudoGradient
+from atoll.core.job import MARKED, Stretch
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import shares
+from atoll.core.syncer import slices
 from atoll.core.syncer.journal import Journal
-from atoll.core.syncer.length import FIRST, LATE, ON_TIME
-from atoll.core.syncer.roster import AWAY, Member
-from atoll.core.syncer.state import SyncerState
+from atoll.core.syncer.roster import AWAY, Member, Reached
+from atoll.core.syncer.seats import ENOUGH, LoopEnd, Seat
+from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
 
-FEWEST_STEPS = 3
-"""Slices follow the mean time of at least so many steps at each site."""
-PREFETCHED_STEPS = 12
-"""After a change, these aren't timed: a loader has prefetched batches with the old slice."""
-CLEAR_GAIN = 1.1
-"""New slices have to make the slowest loop this many times as fast."""
-PAUSE_STEPS = 10
-"""They also have to gain more than a pause of so many steps could explain. A loop pauses between
-two epochs, and the steps that were timed may include such a pause at only one site."""
+Kind = Literal["sliced", "marked", "own", "duplicate"]
 FIRST_STEPS = 12
 """A site that comes during another's first steps is on time, however long those take."""
 IS_LATE = (
-    "{} has started its loop after the other sites. The run won't wait for it, so its script may "
+    "{} has started its loop after the other sites. It only trains what is left, so its script may "
     "be ended before its last lines"
 )
 UNDIVIDED = ("no_loader", "too_small")
@@ -85,27 +77,377 @@ UNEVEN_LOOPS = (
     'corpus, set data = "iid" under [run], and restart the syncer. Otherwise '
     f"{LONG_LOOPS}: --steps {{}} --data non-iid"
 )
-DROPPED_WORK = (
-    "only {:.0%} of the training is in the model, because the sites' data is non-IID, and one loop "
-    f"was faster than another. For a better model, {LONG_LOOPS}: --steps N --data non-iid"
-)
+
+# ---------------------------------------------------------------- what each seat owes
 
 
-def began(state: SyncerState, run: RunSettings, member: Member, out: Journal) -> None:
-    """A new process has joined. If it has a whole loop, note whether the run will wait for that."""
-    loops, name = state.length.loops, member.name
-    if name not in [other.name for other in _members(state)]:
+def kind_of(state: SyncerState, run: RunSettings) -> Kind | None:
+    """How the loops divide the work. None if the run has trainers, or a length of its own."""
+    if not state.length.ends_with_loops(run):
+        return None
+    keys, rules = set(), set()
+    for seat in state.seats.taken.values():
+        keys.add((seat.plan.job.data.num_rows, seat.plan.job.data.key))
+        rules.add(seat.plan.assignment.batch)
+    is_same = run.data_rule == "same" or (run.data_rule == "auto" and len(keys) == 1)
+    is_one_kind = is_same or run.distribution == "iid"
+    if is_one_kind and rules <= {"sliced"}:
+        return "sliced"
+    if is_one_kind and not rules.isdisjoint(MARKED):
+        return "marked"
+    return "duplicate" if is_same else "own"
+
+
+def ends_of(state: SyncerState) -> list[LoopEnd]:
+    """The ends that show how long the run is. If one loop has run to its planned end, another that
+    has stopped early has only left work undone.
+    """
+    ends = [seat.end for seat in state.seats.taken.values() if seat.end and seat.end.is_final]
+    return [end for end in ends if not end.is_early] or ends
+
+
+def is_guess_right(state: SyncerState) -> bool:
+    """Whether the loops have a planned length, and no loop has shown it to be wrong."""
+    if not state.length.planned or any(end.is_early for end in ends_of(state)):
+        return False
+    return not any(
+        ENOUGH * (member.own_steps - 1) > _seat_of(state, member).plan.job.total_steps
+        for member in _whole(state)
+    )
+
+
+def share_of_leader(state: SyncerState) -> float | None:
+    """How far the first whole loop has come, from 0 to 1; None if none is running."""
+    shares = [
+        member.own_steps / max(1, _seat_of(state, member).plan.job.total_steps)
+        for member in _whole(state)
+    ]
+    return min(1.0, max(shares)) if shares else None
+
+
+def due_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> float:
+    """How much a seat's loop comes to, with whole batches; 0 while that is unknown."""
+    seat, kind = state.seats.taken.get(number, Seat()), kind_of(state, run)
+    planned = _planned(state, seat)
+    if kind == "marked" and number >= settings.M:
+        return 0.0
+    if is_guess_right(state):
+        num_parts = settings.M if kind == "marked" else 1
+        return planned if kind == "own" else state.length.planned / num_parts
+    works = [end.work for end in ends_of(state)]
+    if kind in ("sliced", "duplicate"):  # one machine would have stopped at the first early end
+        return min(works, default=0.0)
+    if seat.end is not None and seat.end.is_final:
+        return seat.end.work
+    # A wrong guess is wrong by the same factor at every site, whatever the size of its data.
+    scaled = [
+        other.end.work * (planned / _planned(state, other) if kind == "own" and planned else 1)
+        for other in state.seats.taken.values()
+        if other.end is not None and other.end.is_final and (_planned(state, other) or not planned)
+    ]
+    return max(scaled or works, default=0.0)
+
+
+def _planned(state: SyncerState, seat: Seat) -> int:
+    return seat.plan.job.total_steps * state.length.worth_of(seat.plan)
+
+
+def trained_in(state: SyncerState, number: int) -> float:
+    """A seat's work that is in the model, or is expected to be merged."""
+    seat = state.seats.taken.get(number, Seat())
+    member = state.roster.members.get(seat.site)
+    return seat.work + (member.unmerged if member else 0.0)
+
+
+def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> float:
+    """How much a seat still owes; infinite while that is unknown."""
+    kind = kind_of(state, run)
+    if kind == "sliced":
+        end = _last_position(state)
+        if end == NEVER and (leaders := _whole(state)):
+            # Beyond a leader's position, the loop may be over. So don't run far ahead of them.
+            end = _furthest(state, leaders) + settings.H * state.length.size_of(0)
+        spans = slices.left_for(state, number, end)
+        return math.fsum(length * part.size for length, part in spans)
+    if kind == "marked" and number >= settings.M:
+        return 0.0
+    due = due_of(state, settings, run, number)
+    if not due or (state.loops.have_begun_again and not ends_of(state)):
+        return NEVER
+    if kind == "duplicate":
+        best = max(trained_in(state, other) for other in state.seats.taken)
+        return 0.0 if best >= ENOUGH * due and ends_of(state) else max(0.0, due - best)
+    return max(0.0, due - trained_in(state, number))
+
+
+def _last_position(state: SyncerState) -> float:
+    """Where the sliced loops end in the run's order; infinite while that is unknown."""
+    ends, planned = ends_of(state), state.length.planned
+    if early := [end.position for end in ends if end.is_early]:
+        return min(early)
+    if ends:
+        return max(planned, *(end.position for end in ends))
+    is_beyond = state.loops.have_begun_again or ENOUGH * _furthest(state, _whole(state)) > planned
+    return planned if is_guess_right(state) and not is_beyond else NEVER
+
+
+def _furthest(state: SyncerState, members: Iterable[Member]) -> int:
+    return max([0, *(slices.position_of(state, state.sites[each.name].seat) for each in members)])
+
+
+def open_seats(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+    """The seats that still owe work."""
+    has_fixed_seats = kind_of(state, run) in ("sliced", "marked")
+    numbers = sorted({*state.seats.taken, *range(settings.M if has_fixed_seats else 0)})
+    return [number for number in numbers if _is_open(state, settings, run, number)]
+
+
+def _is_open(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> bool:
+    """A loop that has ended isn't run again for a few lost steps."""
+    seat = state.seats.taken.get(number)
+    forgiven = (1 - ENOUGH) * seat.work if seat and seat.end else 0.0
+    return left_in(state, settings, run, number) > forgiven
+
+
+def resting(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """The sites whose seats owe nothing. A whole loop is never stopped."""
+    names = []
+    for number, seat in sorted(state.seats.taken.items()):
+        if state.roster.present(seat.site):
+            is_done = not (seat.is_whole or left_in(state, settings, run, number))
+        else:
+            is_done = bool(seat.site) and not _is_open(state, settings, run, number)
+        if is_done:
+            names.append(seat.site)
+    return names
+
+
+# ---------------------------------------------------------------- who has which seat
+
+
+def began(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member, out: Journal
+) -> None:
+    """A new process has joined. Give its loop a seat that owes work, if there is one."""
+    if member not in _members(state, run):
         return
-    others = [other for other in _members(state) if other is not member]
-    is_under_way = any(other.state != AWAY for other in others) or {*loops.finished} - {name}
-    if not is_under_way:
-        arrival = FIRST
-    elif name in (*loops.on_time, *loops.late) or not _is_start(state, run):
-        arrival = LATE
-    else:
-        arrival = ON_TIME
-    fields = {"learner": name, "arrival": arrival, "at_s": str(state.now_s)}
-    out.record("loop", fields, Reason("loop", f"{name} has begun its loop"), wait=False)
+    kind, own = kind_of(state, run), state.sites[member.name].seat
+    number = own
+    if not _is_open(state, settings, run, own):
+        number = next(iter(_free_seats(state, settings, run, member)), own)
+    seat = state.seats.taken.get(number, Seat())
+    is_on_time = _is_start(state, run) or not (_whole(state) or ends_of(state))
+    is_whole = not seat.work and seat.end is None
+    if kind == "sliced":
+        plan = member.plan or Plan()
+        is_whole &= not slices.has_gap(state, number, plan, _last_position(state))
+    elif kind == "marked":
+        is_whole &= number < settings.M
+    elif kind == "duplicate":
+        is_whole &= is_on_time
+    fields = {"is_whole": "yes"} if is_whole else {}
+    if is_whole and (_is_start(state, run) or state.loops.began_s == -NEVER):
+        fields["on_time_s"] = str(state.now_s)
+    began_at = seat.position(settings.P) if kind == "sliced" else seat.work
+    _record(state, member, number, began_at, fields, out)
+
+
+def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
+    """Move loops to seats that owe work, see that one loop leads, and work out the slices."""
+    members, kind = _members(state, run), kind_of(state, run)
+    if not members or state.phase not in (INITIAL, TRAINING):
+        return
+    for member in members:
+        seat, number = _seat_of(state, member), state.sites[member.name].seat
+        if member.state != AWAY and not (seat.is_whole or left_in(state, settings, run, number)):
+            for free in _free_seats(state, settings, run, member)[:1]:
+                _record(state, member, free, seat.began_at, {}, out)
+    if leader := _new_leader(state, run):
+        seat, number = _seat_of(state, leader), state.sites[leader.name].seat
+        _record(state, leader, number, seat.began_at, {"is_whole": "yes"}, out)
+    if kind == "sliced":
+        slices.divide(state, settings, members, _kept_seats(state, settings, run), out)
+    for member in members:
+        slices.follow(state, member, is_sliced=kind == "sliced")
+
+
+def _record(
+    state: SyncerState,
+    member: Member,
+    number: int,
+    began_at: float,
+    fields: dict[str, str],
+    out: Journal,
+) -> None:
+    left_at = slices.position_of(state, state.sites[member.name].seat)
+    fields |= {"learner": member.name, "seat": str(number)}
+    fields |= {"began_at": str(began_at), "left_at": str(left_at)}
+    out.record("loop", fields, Reason("loop", f"{member.name} has seat {number}"), wait=False)
+    out.notify([member.name])
+
+
+def _free_seats(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> list[int]:
+    """The open seats whose site isn't here, and whose data this site has."""
+    kind, ours = kind_of(state, run), (member.plan or Plan()).job.data
+    found = []
+    for number in open_seats(state, settings, run) if kind != "duplicate" else ():
+        seat = state.seats.taken.get(number, Seat())
+        theirs = seat.plan.job.data
+        has_data = kind != "own" or (ours.is_comparable and ours.key == theirs.key)
+        may_finish = seat.end is not None and not seat.end.is_final
+        if has_data and seat.site not in state.roster.members and not may_finish:
+            found.append(number)
+    return found
+
+
+def _new_leader(state: SyncerState, run: RunSettings) -> Member | None:
+    """The loop that has to count as whole, because no other can show where the run ends."""
+    members = _members(state, run)
+    if _whole(state) or any(seat.end for seat in state.seats.taken.values()):
+        return None
+    are_all_restarted = all(_seat_of(state, member).began_at for member in members)
+    if is_guess_right(state) and not are_all_restarted:
+        return None
+    return min(members, key=lambda member: member.incarnation)
+
+
+def _kept_seats(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+    """The seats that get slices although no site has had them yet."""
+    if not _is_start(state, run) or state.lists_own_data:
+        return []
+    to_come = [name for name in state.unseen(settings.M) if name not in state.given_up]
+    return [number for number in range(settings.M) if number not in state.seats.taken][
+        : len(to_come)
+    ]
+
+
+def _is_start(state: SyncerState, run: RunSettings) -> bool:
+    """Whether a site that comes now for the first time is on time."""
+    steps = [member.own_steps for member in _whole(state) if not _seat_of(state, member).began_at]
+    are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
+    return are_first_steps or state.now_s < state.loops.began_s + run.max_away_s
+
+
+def _members(state: SyncerState, run: RunSettings) -> list[Member]:
+    """The trusted sites that run a plain loop, and have a seat."""
+    members = state.trusted() if state.length.ends_with_loops(run) else []
+    return [
+        member
+        for member in members
+        if member.plan and member.plan.assignment.ends_itself and state.seats.of(member.name)
+    ]
+
+
+def _whole(state: SyncerState) -> list[Member]:
+    """The sites whose whole loops are running, or are only away for now."""
+    seats = (seat for seat in state.seats.taken.values() if seat.is_whole)
+    return [member for seat in seats if (member := state.roster.present(seat.site))]
+
+
+def _seat_of(state: SyncerState, member: Member) -> Seat:
+    return state.seats.of(member.name) or Seat()
+
+
+# ---------------------------------------------------------------- a loop's steps, and its end
+
+
+def note_report(state: SyncerState, run: RunSettings, member: Member) -> None:
+    """Remember how far a loop had come at this step, for when the step is merged."""
+    if member.name not in state.sites or not state.length.ends_with_loops(run):
+        return
+    number, sliced = state.sites[member.name].seat, member.said.received.sliced
+    slices.follow(state, member, is_sliced=kind_of(state, run) == "sliced")
+    reached = Reached(member.step, member.step, number, 0)
+    if sliced is not None:
+        reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
+    if not member.reached:  # its steps so far had the slice that it has now
+        whole_steps = reached.whole_steps - member.step * member.part.size
+        member.reached.append(Reached(0, whole_steps, reached.seat, 0))
+    member.reached.append(reached)
+    settled = min(member.said.origins, default=0)
+    while len(member.reached) > 2 and member.reached[1].step <= settled:
+        del member.reached[0]
+
+
+def credit_for(state: SyncerState, member: Member, merged: PseudoGradient) -> Credit:
+    """What a pseudo-gradient's steps come to in a length of steps."""
+    size, number = state.length.worth_of(member.plan), state.sites[member.name].seat
+    if not member.reached:
+        return Credit(number, merged.steps * size * member.part.size)
+    first, last = (_reached_at(member, merged.at_step - back) for back in (merged.steps, 0))
+    whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
+    return Credit(last.seat, whole_steps * size, last.position)
+
+
+def _reached_at(member: Member, step: int) -> Reached:
+    """Reports may be lost, and a pseudo-gradient may overtake its step's report."""
+    before = next((each for each in reversed(member.reached) if each.step <= step), None)
+    after = next((each for each in member.reached if each.step > step), None)
+    known = before or member.reached[0]
+    size = member.part.size
+    if before and after:
+        size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
+    return known._replace(whole_steps=known.whole_steps + (step - known.step) * size)
+
+
+def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
+    """The end of a site's loop, after so many steps of its process."""
+    seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
+    worth, planned = state.length.worth_of(state.sites[name].plan), _planned(state, seat)
+    # The update at which an unedited loop joins is left out, but its batch isn't.
+    own, slack = (steps + 1) * worth, (1 - ENOUGH) * planned + worth
+    is_early = not planned or min(abs(own - planned), abs(seat.began_at + own - planned)) > slack
+    work = seat.began_at + steps * worth
+    # A step may have more batches than Atoll knows. But a loop that has skipped some is too far.
+    position = max(round(work), slices.position_of(state, number) if seat.is_whole else 0)
+    return LoopEnd(work, position, is_early, is_confirmed)
+
+
+# ---------------------------------------------------------------- what a site is told
+
+
+def stretches_for(state: SyncerState, run: RunSettings, member: Member) -> tuple[Stretch, ...]:
+    """A loop's slices; empty if it has whole batches, in an order of its own."""
+    if kind_of(state, run) != "sliced" or member.name not in state.sites:
+        return ()
+    stretches = slices.stretches_of(state, state.sites[member.name].seat)
+    has_slices = any(stretch.part.size for stretch in stretches)
+    return tuple(stretches[: slices.MOST_STRETCHES]) if has_slices or member.reached else ()
+
+
+def rate_limit(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> float:
+    """The highest learning rate that a site's schedule may have."""
+    if not _is_late(state, run, member):
+        return NO_LIMIT
+    if leaders := _whole(state):
+        rates = [leader.said.figures.get(RATE, NO_LIMIT) for leader in leaders]
+        return min(NO_LIMIT, max([0.0, *rates]))
+    # It will be stopped before its own schedule has decayed, so decay it with the work left.
+    number = state.sites[member.name].seat
+    whole = due_of(state, settings, run, number) * member.part.size
+    share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
+    rate = member.said.figures.get(RATE)
+    return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
+
+
+def warning_for(state: SyncerState, run: RunSettings, member: Member) -> str:
+    """What to say about a loop that won't run to its own end."""
+    return IS_LATE.format(member.name) if _is_late(state, run, member) else ""
+
+
+def _is_late(state: SyncerState, run: RunSettings, member: Member) -> bool:
+    is_loop = member.plan is not None and member.plan.assignment.ends_itself
+    if not (is_loop and state.length.ends_with_loops(run) and state.phase in (INITIAL, TRAINING)):
+        return False
+    seat = state.seats.of(member.name)
+    return seat is not None and not seat.is_whole
+
+
+# ---------------------------------------------------------------- loops that don't fit together
 
 
 def why_not_beside(
@@ -135,163 +477,3 @@ def _why_duplicate(plan: Plan) -> Reason | None:
         return None
     why = WHY_WHOLE[batch].format(job=plan.job)
     return Reason("saves_no_time", SAVES_NO_TIME.format(why, plan.remarks.advice or MARK))
-
-
-def dropped_work(state: SyncerState, run: RunSettings) -> str:
-    """Why a run of whole loops has failed, if shares have kept much of its work out."""
-    counted = shares.share_counted(state)
-    has_failed = not state.length.limit(run) and UNEVEN * counted < 1
-    return DROPPED_WORK.format(counted) if has_failed else ""
-
-
-def have_ended(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
-    """Whether no loop is left that the run has to wait for."""
-    running = [member.name for member in _training(state, run.max_away_s)]
-    return {*running} <= {*state.length.loops.late} and not _num_expected(state, settings, run)
-
-
-def rate_limit(state: SyncerState, member: Member) -> float:
-    """The highest rate that a site's schedule may have."""
-    loops = state.length.loops
-    if member.name not in loops.late:
-        return NO_LIMIT
-    training = [other for other in _members(state) if other.state != AWAY]
-    leaders = [other for other in training if other.name not in loops.late]
-    if not leaders and not loops.finished:  # all have been restarted, so the oldest loop leads
-        leaders = sorted(training, key=lambda other: other.incarnation)[:1]
-        if not leaders or leaders[0] is member:
-            return NO_LIMIT
-    rates = [leader.said.figures.get(RATE, NO_LIMIT) for leader in leaders]
-    return min(NO_LIMIT, max([0.0, *rates]))
-
-
-def warning_for(state: SyncerState, name: str) -> str:
-    """What to say about a site that is late."""
-    return IS_LATE.format(name) if name in state.length.loops.late else ""
-
-
-def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
-    """When a run whose loops have ended stops waiting for sites that haven't come."""
-    until_s = state.length.loops.began_s + run.max_away_s
-    return until_s if state.has_site_finished and until_s > state.now_s else NEVER
-
-
-def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
-    """Work out the slices again, and tell everybody if they have changed."""
-    loops = state.length.loops
-    # A site that is only cut off for a moment goes on with its slice.
-    members = _training(state, settings.silence_s)
-    if loops.finished or not members:
-        return
-    plans = [member.plan for member in members if member.plan]
-    crew, num_slices = [], 0
-    if _can_slice(plans, run):
-        crew = [member.name for member in members]
-        num_slices = len(crew) + _num_expected(state, settings, run)
-    costs_s = [_cost_s(state, member) for member in members]
-    is_timed = len(costs_s) == num_slices and all(costs_s)
-    slices = _slices_for(costs_s if is_timed else [1.0] * num_slices, plans)
-    if crew == loops.crew and num_slices == len(loops.slices):
-        if not is_timed:
-            return
-        num_steps = min(member.step - member.timed_step for member in members)
-        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
-        if _longest_s(loops.slices, costs_s) < gain * _longest_s(slices, costs_s):
-            return
-    before = [loops.slice_of(member.name) for member in members]
-    loops.crew, loops.slices = crew, slices
-    loops.have_overlapped |= any(part.start == 0 for part in slices[1:])
-    for member, part in zip(members, before, strict=True):
-        if member.step and part != loops.slice_of(member.name):
-            member.timed_step, member.timed_s = member.step + PREFETCHED_STEPS, NEVER
-    out.notify(state.roster.members)
-
-
-def note_step(member: Member) -> None:
-    """Begin to time a loop's steps, once they have its current slice."""
-    if member.timed_s == NEVER and member.step >= member.timed_step:
-        member.timed_step, member.timed_s = member.step, member.stepped_s
-
-
-def _members(state: SyncerState) -> list[Member]:
-    """The trusted sites that go through a whole loop."""
-    members = state.trusted() if state.length.has_whole_loops else []
-    return [member for member in members if member.plan and member.plan.assignment.ends_itself]
-
-
-def _training(state: SyncerState, patience_s: float) -> list[Member]:
-    """The same without those that have been away for too long."""
-    return [
-        member
-        for member in _members(state)
-        if member.state != AWAY or state.now_s < member.since_s + patience_s
-    ]
-
-
-def _is_start(state: SyncerState, run: RunSettings) -> bool:
-    """Whether a site that comes now for the first time is on time."""
-    loops = state.length.loops
-    steps = [
-        member.step
-        for member in _members(state)
-        if member.name in loops.on_time and member.name not in loops.late and member.state != AWAY
-    ]
-    are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
-    return are_first_steps or state.now_s < loops.began_s + run.max_away_s
-
-
-def _num_expected(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
-    """How many sites may still begin their loops on time."""
-    if not _is_start(state, run):
-        return 0
-    given_up = [name for name, missing in state.missing.items() if missing.is_done]
-    return max(0, settings.M - len({*state.length.loops.on_time, *given_up}))
-
-
-def _can_slice(plans: Sequence[Plan], run: RunSettings) -> bool:
-    if not all(plan.assignment.batch == "sliced" for plan in plans):
-        return False
-    if run.distribution != "auto":
-        return run.distribution == "iid"
-    data = [plan.job.data for plan in plans]
-    is_trusted = run.data_rule != "own" or all(each.is_comparable for each in data)
-    return is_trusted and len({(each.num_rows, each.key) for each in data}) == 1
-
-
-def _cost_s(state: SyncerState, member: Member) -> float:
-    """How long its loop would take with whole batches, up to a factor; 0 if it isn't timed yet."""
-    num_steps = member.step - member.timed_step
-    if num_steps < FEWEST_STEPS or member.stepped_s <= member.timed_s:
-        return 0.0
-    step_s = (member.stepped_s - member.timed_s) / num_steps
-    loop_steps = member.plan.assignment.steps if member.plan else 0  # it differs with the batch
-    return max(1, loop_steps) * step_s / state.length.loops.slice_of(member.name).size
-
-
-def _longest_s(slices: Sequence[BatchSlice], costs_s: Sequence[float]) -> float:
-    return max(part.size * cost_s for part, cost_s in zip(slices, costs_s, strict=True))
-
-
-def _slices_for(costs_s: Sequence[float], plans: Sequence[Plan]) -> list[BatchSlice]:
-    """Deal out a batch in pairs of rows, each to the site that would be done first.
-
-    If the batch is too small for all sites, their slices overlap, and add up to more.
-    """
-    if not costs_s:
-        return []
-    num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
-    fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))
-    # Pairs that are certain to go to a site are dealt at once, because batches may be large.
-    num_spare = max(0, num_pairs - fewest * len(costs_s))
-    speed = math.fsum(1 / cost_s for cost_s in costs_s)
-    pairs = [max(fewest, int(num_spare / cost_s / speed)) for cost_s in costs_s]
-    for _ in range(num_pairs - total(pairs)):
-        first = min(range(len(pairs)), key=lambda site: (pairs[site] + 1) * costs_s[site])
-        pairs[first] += 1
-    slices, start = [], 0
-    for count in pairs:
-        if start + count > num_pairs:
-            start = 0
-        slices.append(BatchSlice(start / num_pairs, (start + count) / num_pairs))
-        start += count
-    return slices

@@ -18,8 +18,9 @@ A learner that left on purpose keeps its data until its remaining work is merged
 from __future__ import annotations
 
 import heapq
+import json
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -28,7 +29,7 @@ from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import Plan, difference
-from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, STALLED, Reason
+from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, STALLED, SUSPENDED, Reason
 from atoll.core.syncer import check, loops, progress, scaling, shares, stalls
 from atoll.core.syncer.causes import DISPUTED, sentence
 from atoll.core.syncer.leases import fields_of, lease_size
@@ -37,6 +38,7 @@ from atoll.core.syncer.news import refusal_for
 from atoll.core.syncer.phases import Phases
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.rounds import Rounds
+from atoll.core.syncer.seats import LoopEnd
 from atoll.core.syncer.state import (
     FINISHING,
     GAVE_UP,
@@ -46,6 +48,7 @@ from atoll.core.syncer.state import (
     TRAINING,
     Record,
     Rival,
+    Stop,
     remember,
 )
 
@@ -105,6 +108,9 @@ class Members:
     def wants_to_join(self, said: msg.Standing) -> None:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
         name, state = said.learner, self.state
+        is_new = not said.incarnation and state.processes.get(name) != said.process
+        if said.resumes and is_new and name not in state.guests and said.layout == self.run.layout:
+            self._phases.resume()
         reason = self._refusal(said)
         old = state.roster.present(name)
         is_successor = reason is None or reason.code == FINISHING
@@ -177,38 +183,55 @@ class Members:
         if twin is None or self.run.allow_duplicate_work or state.phase in (FINISHING, ENDED):
             return
         newer = max(member, twin, key=lambda each: each.incarnation)
-        is_early = self._is_in_first_half() and not state.tally.compared
+        # A very short run may be over half done by its first comparison.
+        is_first_sample = len(member.samples) == len(twin.samples) == 1
+        is_new = not any(site.earlier_tokens for site in state.sites.values())
+        is_early = (
+            self._is_in_first_half() or (is_first_sample and is_new)
+        ) and not state.tally.compared
         if is_early and newer.name in state.length.founders:
             self._stop_run(check.same_batches(member, twin))
         else:
             self._stop(newer, check.same_batches(member, twin))
 
     def check_stall(self, member: Member) -> None:
-        """Stop a trusted site whose work doesn't count. If nobody's does, end the run."""
+        """Stop a trusted site whose work doesn't count. If nobody's does, suspend the run."""
         state, settings, run = self.state, self.settings, self.run
         is_going = state.phase in (INITIAL, TRAINING) and state.roster.present(member.name)
         reason = stalls.why_stalled(state, settings, run, member) if is_going else None
         if reason is None:
             return
-        stalled = [member]
         if stalls.is_hopeless(state, settings, run):
-            stalled, reason = state.trusted(), Reason(STALLED, f"{stalls.NOTHING_COUNTS}: {reason}")
-            self._phases.stop(reason.sentence)
-        for each in stalled:
-            self._stop(each, reason)
-            if reason.code == STALLED:
-                self.gave_up(each.name)
+            why = f"{stalls.NOTHING_COUNTS}: {reason}"
+            self._phases.stop(Stop("stalled", why))
+            self._send_home(why, state.trusted())
+            return
+        self._stop(member, reason)
+        if reason.code == STALLED:
+            self.gave_up(member.name)
+
+    def suspended(self) -> None:
+        """Send everybody home."""
+        self._send_home(f"the run is suspended: {self.state.why}", self.state.roster.everybody())
+
+    def _send_home(self, why: str, members: list[Member]) -> None:
+        """The work that these sites have sent is still merged."""
+        for member in members:
+            self._stop(member, Reason(SUSPENDED, why), LEFT)
+            self._life_ends_later(member, self.state.now_s)
+        self.release_settled()
 
     def _stop_run(self, reason: Reason) -> None:
         self.state.stopped_why = reason.sentence
         for member in self.state.trusted():
             self._stop(member, reason)
 
-    def _stop(self, member: Member, reason: Reason) -> None:
+    def _stop(self, member: Member, reason: Reason, code: str = LOST) -> None:
         """End a life, and don't let its process join again."""
-        self.state.stop(member, reason)
+        self.state.bar(member, reason)
         self._tell_refused(member.name, member.process, member.incarnation, reason)
-        self._depart(member, LOST, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
+        member.said = replace(member.said, is_done=False)
+        self._depart(member, code, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
 
     def _plans_beside(self, name: str) -> dict[str, Plan]:
         """Those of the other trusted sites that haven't stopped training, or are about to begin."""
@@ -234,13 +257,13 @@ class Members:
             return True
         if len(founders) >= self.settings.M or state.phase == ENDED:
             return False
-        # The run keeps half of its length for that long (`shares.keeps_half`).
+        # The run keeps half of its length for that long (`shares.is_half_reached`).
         is_waiting = state.phase == INITIAL or state.now_s < length.founded_s + self.run.max_away_s
         return is_waiting and self._is_in_first_half()
 
     def _is_in_first_half(self) -> bool:
         """Also if the run's length is unknown."""
-        return not 0 < self.state.length.total(self.run) < 2 * self.state.progress
+        return self.state.done <= 0.5
 
     def _set_by_plan(self, name: str, plan: Plan | None) -> dict[str, str]:
         """The fields of a record that say what a trusted site's job decides for the run."""
@@ -289,6 +312,8 @@ class Members:
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
         if state.was_replaced(name, said.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
+        if state.phase == SUSPENDED:
+            return Reason(SUSPENDED, f"the run is suspended: {state.why}")
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
@@ -371,9 +396,12 @@ class Members:
         if member.plan is not None:
             self._warn_about_config(member, member.plan, plan_before)
 
+        if state.phase == SUSPENDED:  # since it asked to join
+            self.suspended()
+
         # In time for its first step.
         if is_new_process and state.phase != ENDED:
-            loops.began(state, self.run, member, self.out)
+            loops.began(state, self.settings, self.run, member, self.out)
         loops.update(state, self.settings, self.run, self.out)
         scaling.update(state, self.settings, self.run, self.out)
 
@@ -482,11 +510,75 @@ class Members:
         has_share = shares.are_in_force(self.state, self.run) and member.name in self.state.sites
         is_missed = not member.said.is_done or (has_share and self.state.phase == TRAINING)
         self._depart(member, LEFT, why, self.state.now_s, missing=why if is_missed else "")
+        if member.said.is_done and self.state.length.ends_with_loops(self.run):
+            self._record_end(member.name, self._steps_due_of(member), is_confirmed=False)
         self._life_ends_later(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
         if not self.state.has_trusted(staying):  # there won't be another round
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
+
+    def _steps_due_of(self, member: Member) -> int:
+        """A script may overwrite its weights after its loop, as with an EMA, and then can't send
+        its last round. If only the loop's end shows its length, that round isn't part of it.
+        """
+        if member.plan is not None and member.plan.job.total_steps:
+            return member.own_steps
+        sent = min(progress.sent_step(member, fragment) for fragment in self.state.fragments)
+        return member.own_steps - min(max(0, member.step - sent), self.settings.H)
+
+    def finished(self, name: str, steps: int) -> None:
+        """A site's loop has ended by itself, and not by an error."""
+        state, member = self.state, self.state.roster.present(name)
+        if member is not None and member.state != AWAY:  # its goodbye may be on its way
+            self.out.refuse(name, "still_here", f"{name} hasn't left the run yet")
+            return
+        if member is not None and state.phase != ENDED:  # its goodbye was lost
+            self._lose(member, "its loop has ended")
+        self._record_end(name, steps, is_confirmed=True)
+
+    def _record_end(self, name: str, steps: int, is_confirmed: bool) -> None:
+        state, seat = self.state, self.state.seats.of(name)
+        if seat is None or name not in state.sites or state.phase not in (INITIAL, TRAINING):
+            return
+        has_same_end = seat.end is None or seat.end.is_confirmed or not is_confirmed
+        if state.sites[name].has_finished and has_same_end:
+            return
+        if not state.length.ends_with_loops(self.run):
+            end = LoopEnd(0.0, 0, self._is_early(seat.plan, steps), is_confirmed=True)
+        elif seat.end is not None:  # a seat's first end says how long its part is
+            end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
+        else:
+            end = loops.end_of(state, name, steps, is_confirmed)
+        fields = {"learner": name, "end": json.dumps(asdict(end))}
+        if shares.are_in_force(state, self.run):
+            fields["is_needed"] = "yes"
+        self.out.record("finished", fields, Reason("finished", f"{name}'s loop has ended"), False)
+
+    def _is_early(self, plan: Plan, steps: int) -> bool:
+        """Whether a trainer has decided to stop, as with early stopping. A loop that has only run
+        out of steps hasn't. Nor has a trainer that saw no gain because the model was held.
+        """
+        own_lengths = plan.job.total_steps, plan.assignment.steps
+        has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
+        is_held = any(map(self._holds_model, shares.absent(self.state, self.settings, self.run)))
+        return all(own_lengths) and not (plan.job.ends_itself or has_run_out or is_held)
+
+    def _holds_model(self, absent: str) -> bool:
+        """Sites that stop early together don't hold the model for each other."""
+        missing, seat = self.state.missing.get(absent), self.state.seats.of(absent)
+        has_ended = missing is not None and missing.is_done and not missing.has_given_up
+        return not has_ended or (
+            seat is not None and seat.end is not None and not seat.end.is_early
+        )
+
+    def listed(self, event: ev.Listed) -> None:
+        """`atoll up` is starting these sites."""
+        fields = {"sites": " ".join(event.sites)}
+        if event.has_own_data:
+            fields["has_own_data"] = "yes"
+        self.out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
+        self._phases.resume(may_have_ended=event.continues)
 
     def _lose(self, member: Member, why: str) -> None:
         """End the life of a learner that is away. If it was sending its last work, as on a spot
@@ -539,7 +631,7 @@ class Members:
         if member is not None and member.state != AWAY:
             text = f"{name} is still connected: stop it first, or throw it out with --revoke"
             self.out.refuse(name, "still_here", text)
-        elif member is None and name not in state.missing:
+        elif member is None and name not in state.missing and not state.seats.of(name):
             who = ", ".join([*state.missing, *state.roster.names(AWAY)]) or "nobody"
             self.out.refuse(
                 name, "not_missing", f"no missing site is named {name!r}. Missing: {who}"
@@ -553,7 +645,7 @@ class Members:
     def gave_up(self, name: str) -> None:
         """A site stays missing, but isn't expected back."""
         state, member = self.state, self.state.roster.present(name)
-        if state.phase == ENDED:
+        if state.phase in (ENDED, SUSPENDED):
             return
         if member is not None:
             self._depart(member, LOST, GAVE_UP, state.now_s, missing=GAVE_UP)

@@ -35,7 +35,7 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, guests, loops, progress, scaling
+from atoll.core.syncer import ending, guests, loops, progress, scaling, slices
 from atoll.core.syncer.admission import refusal
 from atoll.core.syncer.causes import link_warnings
 from atoll.core.syncer.roster import Member
@@ -70,11 +70,11 @@ def news_for(
         incarnation=member.incarnation,
         phase=state.phase,
         why=state.why,
-        run=progress_for(state, run, member),
+        run=progress_for(state, settings, run, member),
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(fragments),
         fates=fates,
-        warning=warning or loops.warning_for(state, member.name),
+        warning=warning or loops.warning_for(state, run, member),
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.interval.too_slow,
         coding=state.interval.up_coding(member.name),
@@ -98,23 +98,28 @@ def refusal_for(
     )
 
 
-def progress_for(state: SyncerState, run: RunSettings, member: Member) -> msg.RunProgress:
+def progress_for(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> msg.RunProgress:
     """What this learner is told about the run."""
     skipped, length = state.length.skipped(run), state.length.total(run)
     site, book = state.sites.get(member.name), state.leases
     seat = site.seat if site else member.incarnation
     lease_items = book.size and book.size * book.span_for(member.plan)
+    stretches = loops.stretches_for(state, run, member)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
         in_steps=run.unit == "steps",
         sync_interval=state.needed_steps,
-        done=progress.share_of(state.progress, state, run),
+        done=state.done,
         done_step=member.step + member.said.steps_ahead if member.step else 0,
         step_share=progress.step_share(state, run, member),
-        must_stop=progress.must_stop(state, run),
-        scaling=scaling.of_member(state, run, member),
-        part=state.length.loops.slice_of(member.name),
+        must_stop=progress.must_stop(state, member),
+        scaling=scaling.of_member(state, settings, run, member),
+        part=member.part,
+        stretches=stretches,
+        position=slices.position_of(state, seat) if stretches else 0,
         seat=seat,
         stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
         added_at=tuple(state.seats.added_at),

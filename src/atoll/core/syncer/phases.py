@@ -1,12 +1,14 @@
 """The phases of a run, from version 0 to its end.
 
     initialising   nothing is merged until version 0 of every fragment is on disk
-    training       until the run's data is trained (`progress.py`), or somebody stops the run
+    training       until the run's data is trained, or something else ends it (`verdict.py`)
     finishing      the sites stop, and send their remaining work (`ending.py`)
-    ended
+    ended          the run is complete or incomplete
+    suspended      the sites are sent home. The run goes on when the user starts them again
 
-`NEXT_PHASES` says which may follow which. Two cases are rare: a run that is stopped before version
-0 ends immediately, and a larger budget brings a run that is ending, or has ended, back to training.
+`NEXT_PHASES` says which may follow which. A run that is stopped before version 0 has no work to
+finish. A run that is ending goes back to training if work was lost at its very end, and one that
+has ended does so if it has become longer.
 
 **A phase begins when its record is on disk.** Until then it is `proposed`. Learners hear of it
 afterwards, so a restart can't take the run back to a phase before the one they know.
@@ -24,24 +26,21 @@ first, and sites with like links share the work. They all train meanwhile (`lear
 from __future__ import annotations
 
 from atoll.core.events import NEVER
-from atoll.core.reasons import ENDED, Reason
-from atoll.core.syncer import loops, progress
-from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
+from atoll.core.reasons import ENDED, SUSPENDED, Reason
+from atoll.core.syncer import progress, verdict
 from atoll.core.syncer.roster import AWAY, LIVE
 from atoll.core.syncer.rounds import Rounds
-from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Stop
 
 RETURN_S = 10.0
 """How long a restarted syncer waits for all learners before it asks one for version 0."""
-ABSENT_S = 3600.0
-"""Trainers that have stopped early don't wait for a site that has been missing for this long."""
 
 NEXT_PHASES = {
-    INITIAL: (TRAINING, ENDED),
+    INITIAL: (TRAINING, SUSPENDED, ENDED),
     TRAINING: (FINISHING,),
-    FINISHING: (ENDED, TRAINING),
-    ENDED: (TRAINING,),
+    FINISHING: (ENDED, SUSPENDED, TRAINING),
+    SUSPENDED: (INITIAL, TRAINING, ENDED),
+    ENDED: (INITIAL, TRAINING),
 }
 
 
@@ -49,6 +48,7 @@ class Phases:
     """Moves the run from phase to phase."""
 
     def __init__(self, rounds: Rounds):
+        self.settings = rounds.settings
         self.run = rounds.run
         self.state = rounds.state
         self.out = rounds.out
@@ -57,55 +57,60 @@ class Phases:
     def advance(self) -> None:
         """After every event: start the next phase, or ask for version 0, if it is time."""
         state, fragments = self.state, self.state.fragments
-        had_to_stop = progress.must_stop(state, self.run)
-        progress.update(state, self._rounds.settings, self.run)
-        if progress.must_stop(state, self.run) != had_to_stop:
+        was_trained, resting = state.is_trained, state.resting
+        progress.update(state, self.settings, self.run)
+        if (state.is_trained, state.resting) != (was_trained, resting):
             self.out.notify(state.roster.members)
+        self._go_on_if_resumed()
         if state.proposed or state.phase == ENDED:
             return
-        if state.has_site_finished and self._have_loops_ended():
-            self.stop(ALL_FINISHED)
+        if state.phase in (INITIAL, TRAINING) and state.stop is None:
+            stop = verdict.why_stop(state, self.settings, self.run)
+            # A short run may be trained before its version 0 is saved.
+            is_early = state.phase == INITIAL and stop is not None and stop.cause == "trained"
+            state.stop = None if is_early else stop
         if state.phase == FINISHING:
             self._rounds.collect_last_work()
-        if state.phase == TRAINING and state.stop_why:
-            self._propose(FINISHING, state.stop_why)
-        elif state.phase == TRAINING and progress.is_trained(state, self.run):
-            self._propose(FINISHING, ALL_TRAINED)
-        elif state.phase == FINISHING and all(fragment.final for fragment in fragments):
-            self._propose(ENDED, state.why + self._missing_work())
-        elif state.phase == INITIAL and state.stop_why:
-            self._propose(ENDED, state.stop_why)
-        elif state.phase == INITIAL and all(fragment.version >= 0 for fragment in fragments):
+        stop = state.stop
+        if state.phase == TRAINING and stop is not None:
+            self._propose(FINISHING, stop.why, cause=stop.cause)
+        elif (
+            (state.phase == FINISHING and all(fragment.final for fragment in fragments))
+            or (state.phase == SUSPENDED and stop is not None and stop.cause == "stopped")
+            or (state.phase == INITIAL and stop is not None)
+        ):
+            self._end()
+        elif state.phase == INITIAL and self._has_version_0:
             self._propose(TRAINING, "the initial weights are saved")
         elif state.phase == INITIAL:
             if state.initialise_at_s == NEVER:
                 self._name_initialiser()
             self._name_helpers()
 
-    def _have_loops_ended(self) -> bool:
-        if self.state.length.limit(self.run):
-            return self.state.is_deserted(ABSENT_S)
-        return loops.have_ended(self.state, self._rounds.settings, self.run)
+    @property
+    def _has_version_0(self) -> bool:
+        return all(fragment.version >= 0 for fragment in self.state.fragments)
 
-    def _missing_work(self) -> str:
-        """What to add to the reason for the end, if work was lost after the sites had stopped."""
-        state, run = self.state, self.run
-        length = state.length.in_config_steps(state.length.total(run), run)
-        missing = length - state.length.in_config_steps(state.spent, run)
-        if state.why != ALL_TRAINED or missing <= 0:
-            return ""
-        gone = enumerated([*state.missing, *state.roster.names(AWAY)])
-        who = f" (lost: {gone})" if gone else ""
-        return f", but {missing:,} of its {length:,} {run.unit} didn't reach the model{who}"
+    def _end(self) -> None:
+        """Nothing is left to merge, so the count decides."""
+        state = self.state
+        found = verdict.judge(state, self.settings, self.run)
+        if found is None:
+            state.retried_at = state.spent
+            self.reopen("work was lost at the end of the run, so the sites make up for it")
+            return
+        assert state.stop is not None
+        phase = SUSPENDED if found.outcome == "suspended" else ENDED
+        self._propose(phase, found.why, cause=state.stop.cause, outcome=found.outcome)
 
-    def _propose(self, phase: str, why: str, code: str = "", wait: bool = True) -> None:
+    def _propose(self, phase: str, why: str, wait: bool = True, **facts: str) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
         assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
         self.state.proposed = phase
         fields = {"phase": phase, "why": why, "budget": str(self.state.length.total(self.run))}
         if self.state.phase == INITIAL:
             fields["initialiser"] = self.state.initialiser
-        self.out.record("phase", fields, Reason(code or phase, why), wait)
+        self.out.record("phase", fields | facts, Reason(phase if wait else "reopened", why), wait)
 
     def entered(self) -> None:
         """Start the phase whose record is now on disk, and notify the learners."""
@@ -119,19 +124,39 @@ class Phases:
         if state.phase == FINISHING:
             self._rounds.stop_rounds()
 
-    def stop(self, why: str) -> None:
-        """End the run early. If training has begun, the sites first send their remaining work."""
-        if self.state.phase in (INITIAL, TRAINING) and not self.state.stop_why:
-            self.state.stop_why = why or "somebody stopped it"
+    def stop(self, stop: Stop) -> None:
+        """End the run early. If training has begun, the sites first send their remaining work.
+        The user's wish replaces any other reason, or the run might go on afterwards.
+        """
+        if self.state.phase != ENDED and (self.state.stop is None or stop.cause == "stopped"):
+            self.state.stop, self.state.is_resumed = stop, False
+
+    def resume(self, may_have_ended: bool = False) -> None:
+        """The user has started sites. Continue a run that is suspended, or perhaps incomplete."""
+        state = self.state
+        if state.phase == ENDED:
+            if may_have_ended and state.outcome == "incomplete":
+                self.reopen("its sites were started again")
+        elif state.stop is not None and state.stop.cause != "stopped":
+            state.is_resumed = state.stop.cause != "trained" or state.phase == SUSPENDED
+            self._go_on_if_resumed()
+
+    def _go_on_if_resumed(self) -> None:
+        """A phase that is being written to disk has to begin first."""
+        state = self.state
+        if state.is_resumed and not state.proposed and state.phase in (FINISHING, SUSPENDED):
+            state.retried_at = -1
+            self.reopen("its sites were started again")
 
     def reopen(self, why: str) -> None:
-        """Go back to training, because the run has become longer.
+        """Go back to training.
 
         This takes effect before it is on disk. Otherwise the first learners to come back would hear
         that the run has ended. A crash in between only leaves the run as it was.
         """
-        self._propose(TRAINING, why, "reopened", wait=False)
-        self.out.note("reopened", why)
+        self._propose(TRAINING if self._has_version_0 else INITIAL, why, wait=False)
+        self.out.note("reopened", f"the run goes on: {why}")
+        self.out.notify(self.state.roster.members)
 
     def restarted(self) -> None:
         """The syncer restarted: forget what the previous process had started."""
@@ -139,11 +164,15 @@ class Phases:
         state.proposed = ""
         self.no_initialiser()
         state.initialiser, state.restarted_s = "", state.now_s
+        if state.phase in (FINISHING, ENDED) and state.stop is None:  # Atoll 0.6 only logged why
+            state.stop = Stop("stopped", state.why)
+            if state.phase == ENDED and (found := verdict.judge(state, self.settings, self.run)):
+                state.outcome = found.outcome
         is_longer = self.run.budget > 0 and state.length.total(self.run) > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new}")
-        state.finishing_s = state.now_s
+        state.finishing_s, state.idle_since_s = state.now_s, NEVER
 
     # ------------------------------------------------------------ version 0
 

@@ -23,7 +23,7 @@ from __future__ import annotations
 import math
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import intervals, shares
+from atoll.core.syncer import intervals, ledger, loops, shares
 from atoll.core.syncer.causes import UNSENT
 from atoll.core.syncer.roster import AWAY, LEFT, Member
 from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
@@ -31,7 +31,6 @@ from atoll.core.syncer.weights import are_steps_credible, credible_tokens
 
 MISSED_CALLS = 4
 """If a fragment was called so often since a site's last merge, its work isn't getting through."""
-ROUNDING = 1e-6
 
 
 def recount(
@@ -49,53 +48,68 @@ def recount(
 def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> None:
     """Work out the run's progress again."""
     merged = run.mean_over_fragments([fragment.spent for fragment in state.fragments])
-    progress = merged + (state.unmerged if _has_quorum(state, settings) else 0.0)
-    half = state.length.total(run) // 2
-    if progress > half and shares.keeps_half(state, settings, run):
-        progress = max(merged, half)
-    state.progress = progress
+    state.progress = merged + (state.unmerged if _has_quorum(state, settings) else 0.0)
+    found = ledger.count(state, settings, run)
+    state.done, state.due = share_of(found.trained, found, state, run), found.whole.due
+    if state.length.ends_with_loops(run):
+        state.is_trained, state.resting = False, loops.resting(state, settings, run)
+    elif shares.is_half_reached(state, settings, run):
+        state.is_trained, state.resting = False, shares.have_shown_data(state, settings, run)
+    else:
+        state.is_trained = found.is_trained
+        state.resting = [] if found.is_trained else _trained_sites(state, found)
 
 
-def is_trained(state: SyncerState, run: RunSettings) -> bool:
-    """Whether the sites have trained enough."""
-    return 0 < state.length.limit(run) <= state.progress + ROUNDING
+def _trained_sites(state: SyncerState, found: ledger.Count) -> list[str]:
+    """The sites whose own dataset is trained."""
+    if not found.is_spare_trained:
+        return []
+    behind = [part for part in found.datasets if not ledger.is_trained(part)]
+    owing = {number for part in behind for number in part.seats}
+    seats = sorted(state.seats.taken.items())
+    return [seat.site for number, seat in seats if seat.site and number not in owing]
 
 
-def must_stop(state: SyncerState, run: RunSettings) -> bool:
-    """Whether the loops have to stop. In a short run, that may be before version 0 is saved."""
+def must_stop(state: SyncerState, member: Member) -> bool:
+    """Whether a loop has to stop. In a short run, that may be before version 0 is saved."""
     if state.phase in (INITIAL, TRAINING):
-        return is_trained(state, run)
+        return state.is_trained or member.name in state.resting
     return state.phase == FINISHING
 
 
-def share_of(amount: float, state: SyncerState, run: RunSettings) -> float:
+def share_of(amount: float, found: ledger.Count, state: SyncerState, run: RunSettings) -> float:
     """Some progress from 0 to 1, with that of an earlier run which this one continues."""
-    skipped, length = state.length.skipped(run), state.length.total(run)
+    skipped, length = state.length.skipped(run), found.whole.due
     return min(1.0, max(0.0, skipped + amount) / (skipped + length)) if length else 0.0
 
 
-def shown(state: SyncerState, run: RunSettings) -> float:
+def shown(state: SyncerState, run: RunSettings, found: ledger.Count) -> float:
     """The progress for people, who don't count a step before it has ended."""
-    if not state.length.total(run):
+    skipped, length = state.length.skipped(run), found.whole.due + found.unseen_due
+    if not length:
         return run.share_skipped
+    if state.outcome is not None:
+        return min(1.0, (skipped + found.merged) / (skipped + length))
+    if state.loops.have_begun_again and (own := loops.share_of_leader(state)) is not None:
+        return own
     under_way = math.fsum(
         member.counts * member.said.steps_ahead * step_worth(state, run, member)
         for member in state.roster.everybody()
         if member.unmerged
     )
-    return share_of(max(state.spent, state.progress - under_way), state, run)
+    return min(1.0, (skipped + max(found.merged, found.trained - under_way)) / (skipped + length))
 
 
 def step_share(state: SyncerState, run: RunSettings, member: Member) -> float:
     """The part of the whole run that a step of this learner does."""
-    length = state.length.skipped(run) + state.length.total(run)
+    length = state.length.skipped(run) + state.due
     return min(1.0, step_worth(state, run, member) / max(1, length))
 
 
 def step_worth(state: SyncerState, run: RunSettings, member: Member) -> float:
     """How much of the budget a step of this learner uses."""
     if run.unit == "steps":
-        return state.worth_of(member, run)
+        return state.worth_of(member)
     claimed = member.tokens / max(1, member.step)
     return member.step_tokens or min(claimed, state.usual_step.tokens or claimed)
 
@@ -142,7 +156,8 @@ def _is_expected(
         return False  # its first upload may take longer than the whole run
     if not are_steps_credible(member.step, state.now_s - member.began_s, state.usual_step.took_s):
         return False
-    return member.has_stopped or state.now_s < member.stepped_s + patience_s(settings, run, member)
+    active_s = max(member.stepped_s, member.alive_s)
+    return member.has_stopped or state.now_s < active_s + patience_s(settings, run, member)
 
 
 def _unmerged_in(fragment: Fragment, state: SyncerState, run: RunSettings, member: Member) -> float:

@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import heapq
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from atoll.core.events import NEVER
+from atoll.core.job import WHOLE, BatchSlice
 from atoll.core.messages import Standing
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
@@ -26,6 +28,15 @@ LIVE = "live"
 BUSY = "busy"
 AWAY = "away"
 LEFT = "left"
+
+
+class Reached(NamedTuple):
+    """How far a plain loop had come at one of its steps. See `Sliced` for the fields."""
+
+    step: int
+    whole_steps: float
+    seat: int
+    position: int
 
 
 @dataclass(slots=True)
@@ -58,6 +69,8 @@ class Member:
     step_s: float = 0.0
     heard_s: float = 0.0
     stepped_s: float = 0.0
+    alive_s: float = 0.0
+    """When its loop last showed life in another way than by a step (`stalls.py`)."""
     due_s: float = NEVER
     since_s: float = 0.0
     """When it went away or left. Its place is kept for `max_away_s` from then."""
@@ -89,9 +102,13 @@ class Member:
     """The part of its last merged pseudo-gradient that counted, see `shares.py`."""
     unmerged: float = 0.0
     """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
+    part: BatchSlice = WHOLE
+    """Its slice of the next batches, see `slices.py`."""
     timed_step: int = 2
     timed_s: float = NEVER
-    """From which step, and since when, its steps are timed for `loops.py`."""
+    """From which step, and since when, its steps with that slice are timed."""
+    reached: list[Reached] = field(default_factory=list)
+    """One for each report of a plain loop whose steps may still be merged."""
     samples: dict[int, str] = field(default_factory=dict)
     """The checksums of its inputs, see `check.py`."""
     seated_step: int = 0
@@ -101,6 +118,11 @@ class Member:
     def has_stopped(self) -> bool:
         """Whether its loop has stopped training, and only sends the remaining work."""
         return self.said.steps_ahead == 0
+
+    @property
+    def own_steps(self) -> int:
+        """The steps of its process, over all its lives."""
+        return self.said.steps_before + self.step
 
     @property
     def tokens_per_s(self) -> float:

@@ -27,6 +27,7 @@ versions can change the answer in between.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
@@ -37,9 +38,9 @@ from atoll.core.ids import Mark, PseudoGradient
 from atoll.core.messages import WANTED
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import ending, guests, progress, shares, timing
+from atoll.core.syncer import ending, guests, ledger, loops, progress, shares, timing
 from atoll.core.syncer.admission import refusal
-from atoll.core.syncer.causes import OUTLIER, enumerated, sentence
+from atoll.core.syncer.causes import OUTLIER, sentence
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.news import fates_of
 from atoll.core.syncer.quorum import ABANDONED, THIN, Round
@@ -345,7 +346,7 @@ class Rounds:
         else:
             scaled = with_room_left(terms, self._weight_to_come(fragment, pseudo_gradients))
             leads = ()
-        tokens, spent = self._totals_with(fragment, counted, scaled)
+        scaled, tokens, spent = self._credited(fragment, counted, scaled)
         fragment.merge = fx.Merge(
             fragment=fragment.number,
             version=fragment.version + 1,
@@ -368,15 +369,17 @@ class Rounds:
             tally.grace_s += round.grace_s
             tally.waited_s += self._now - round.quorum_s
 
-    def _totals_with(
+    def _credited(
         self,
         fragment: Fragment,
         pseudo_gradients: dict[str, PseudoGradient],
         terms: Iterable[fx.MergeTerm],
-    ) -> tuple[int, int]:
-        """The fragment's merged tokens and spent budget, once these pseudo-gradients are merged."""
+    ) -> tuple[tuple[fx.MergeTerm, ...], int, int]:
+        """The terms with their credits, and the fragment's merged tokens and spent budget once they
+        are merged.
+        """
         tokens, spent = fragment.merged_tokens, fragment.spent
-        usual, length = self.state.usual_step.tokens, self.state.length.total(self.run)
+        usual, credited = self.state.usual_step.tokens, []
         for term in terms:
             name = term.learner
             member, pseudo_gradient = self.state.roster.members[name], pseudo_gradients[name]
@@ -384,6 +387,7 @@ class Rounds:
             # make up for that, the learner's next pseudo-gradient isn't counted. Otherwise one
             # broken or lying learner out of eight would use up an eighth of the budget.
             if member.outliers:
+                credited.append(replace(term, credit=fx.Credit(0, 0.0)))
                 continue
             # Until a learner has had work merged that agrees with the others' work, its tokens per
             # step are capped at the usual number. Otherwise it could end the run early.
@@ -399,14 +403,13 @@ class Rounds:
                 num_tokens = min(num_tokens, round(usual * pseudo_gradient.steps))
             if term.counts:
                 tokens = capped_sum(tokens, num_tokens)
-            if name not in self.state.guests:
-                size = self.state.worth_of(member, self.run)
-                cost = pseudo_gradient.steps * size if self.run.unit == "steps" else num_tokens
-                spent = capped_sum(spent, round(term.counts * cost))
-        if spent > length // 2 and shares.keeps_half(self.state, self.settings, self.run):
-            spent = max(fragment.spent, length // 2)
-            self.out.note("half_kept", shares.HALF_KEPT.format(self.run.max_away_s))
-        return tokens, spent
+            credit = None
+            if name in self.state.sites and name not in self.state.guests:
+                credit = loops.credit_for(self.state, member, pseudo_gradient)
+                work = term.counts * (credit.work if self.run.unit == "steps" else num_tokens)
+                credit, spent = replace(credit, work=work), capped_sum(spent, round(work))
+            credited.append(replace(term, credit=credit))
+        return tuple(credited), tokens, spent
 
     def _weight_to_come(
         self, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
@@ -428,6 +431,7 @@ class Rounds:
                 _was_merged_lately(fragment, member)
                 and member.name not in pseudo_gradients
                 and member.step > 0
+                and not member.has_stopped
             ):
                 # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
                 speed = quorum_s / max(quorum_s, member.step_s) if quorum_s > 0 else 1.0
@@ -480,7 +484,7 @@ class Rounds:
                 continue
             member.outliers = member.outliers + 1 if member.name in event.outliers else 0
             if member.outliers:
-                member.step_tokens = 0.0  # cap its token claims again (`_totals_with`)
+                member.step_tokens = 0.0  # cap its token claims again (`_credited`)
             needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
             member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
         self._watch_shares(merge, event)
@@ -496,7 +500,7 @@ class Rounds:
         self.call_due()
 
     def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
-        """Look for signs of non-IID data, and end a run whose model has been held for too long."""
+        """Look for signs of non-IID data, and note since when the model has been held."""
         state, run = self.state, self.run
         if shares.is_open(state, run):
             sign = shares.watch(state, run, event.cosines)
@@ -505,10 +509,6 @@ class Rounds:
                 self.out.note("non-iid", shares.choice(state, run))
         is_held = not any(term.counts for term in merge.terms if not term.is_guest)
         state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
-        if self._now >= state.held_since_s + run.max_held_s and not state.stop_why:
-            behind = shares.behind(state, run, state.fragments[merge.fragment])
-            who = enumerated(shares.absent(state, self.settings, run) or behind)
-            state.stop_why = f"the data of {who} was missing for {run.max_held_s:g} s"
 
     def make_up_for_shares(self, why: str) -> None:
         """Record why the data is non-IID, and lengthen the run if some of it is behind."""
@@ -566,6 +566,7 @@ class Rounds:
         self.state.merged = over_fragments([other.merged_tokens for other in fragments])
         self.state.spent = over_fragments([other.spent for other in fragments])
         shares.tally(self.state, self.run, merge, spent_before)
+        ledger.tally(self.state, self.run, merge, spent_before)
         for term in merge.terms:
             pseudo_gradient = term.pseudo_gradient
             name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation

@@ -16,7 +16,7 @@ tokens, which makes M the *effective* number of sites. With a momentum of 0.3:
     8, 1, 1, 1             1.8   1.3     0.65    the fast site takes most of the steps anyway
     1, and three away      1.0   1       0.5
 
-A site's b is in its assignment, also with marks. With slices (`loops.py`), b is M. A whole loop on
+A site's b is in its assignment, also with marks. With slices (`slices.py`), b is M. A whole loop on
 whole batches keeps the config's rate. SGD divides by b itself: Adam shortens the steps of a smaller
 batch by sqrt(b), and SGD doesn't.
 
@@ -36,7 +36,7 @@ from atoll.core.job import MARKED
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import extent, loops, shares
+from atoll.core.syncer import extent, loops, shares, slices
 from atoll.core.syncer.journal import Journal
 from atoll.core.syncer.roster import AWAY, Member
 from atoll.core.syncer.state import INITIAL, TRAINING, SyncerState
@@ -66,9 +66,11 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     out.notify(state.roster.members)
 
 
-def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
+def of_member(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+) -> Scaling:
     """What a site applies. `state.rate_factor` is the factor for whole batches."""
-    factor, division = state.rate_factor, _division(state, member)
+    factor, division = state.rate_factor, _division(state, run, member)
     assignment, per_site = (member.plan or Plan()).assignment, 1 - state.outer_momentum
     if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
         factor = min(factor, max(1.0, per_site * division))  # it takes all of the steps
@@ -78,14 +80,16 @@ def of_member(state: SyncerState, run: RunSettings, member: Member) -> Scaling:
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
     beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
-    return Scaling(factor, power, loops.rate_limit(state, member), beta2_power)
+    return Scaling(factor, power, loops.rate_limit(state, settings, run, member), beta2_power)
 
 
-def _division(state: SyncerState, member: Member) -> float:
+def _division(state: SyncerState, run: RunSettings, member: Member) -> float:
     """b, for this site."""
-    if member.name not in state.length.loops.crew:
+    is_sliced = member.name in state.sites and loops.kind_of(state, run) == "sliced"
+    division = slices.next_division(state, state.sites[member.name].seat) if is_sliced else None
+    if division is None:
         return member.plan.assignment.division if member.plan else 1
-    sizes = [part.size for part in state.length.loops.slices]
+    sizes = [part.size for part in division.slices.values()]
     return math.fsum(sizes) / math.fsum(size**2 for size in sizes)
 
 
@@ -102,8 +106,9 @@ def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
     if not state.first_training or state.trains_new_model:
         return False
-    rules = {member.plan.assignment.batch for member in state.trusted() if member.plan}
-    if rules.isdisjoint(MARKED) and not state.length.kind(run).divides_work:
+    if loops.kind_of(state, run) in ("own", "duplicate") and not any(
+        member.plan.assignment.batch in MARKED for member in state.trusted() if member.plan
+    ):
         return False
     # A site that has loaded other weights has been given the run's.
     return all(member.training in (FINE_TUNE, NEW_MODEL) for member in state.trusted())
@@ -117,6 +122,7 @@ def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSet
         member
         for member in state.trusted()
         if member.state != AWAY and member.name not in state.interval.too_slow
+        if member.name not in state.resting
     ]
     speeds = [
         member.tokens_per_s for member in members if member.tokens and member.step and member.step_s

@@ -31,7 +31,7 @@ gets its share of the budget. If a has used 200 of 400 steps alone, the run grow
 that the run no longer waited for, it only does so if the user has declared that site's data.
 
 **While some data is away**, nobody may gain a lead: one round that nobody opposes can undo a site's
-classes. If the model is held like that for `max_held_s`, the run ends with the model that it has.
+classes. If the model is held like that for `max_held_s`, the run is suspended (`verdict.py`).
 
 **Data that the model fits badly gets more say.** Adam makes all sites' steps equally long, so a
 merge is a vote, and the largest share wins every conflict. A site's work is therefore also weighted
@@ -43,8 +43,9 @@ out to be non-IID, only the sites whose work is arriving have shares, and nothin
 
 **Before a site has shown its data**, nobody knows whether it is IID. Then nothing is held for a
 site that is away. But the others may use only half of the budget, for up to `max_away_s` after the
-last new site has joined, or they could finish a short run while it is loading its model. Once two
-sites have shown the same kind of data, the others are assumed to have it too.
+last new site has joined, or they could finish a short run while it is loading its model. They stop
+there, because work beyond it would make the run longer than its config. Once two sites have shown
+the same kind of data, the others are assumed to have it too.
 """
 
 from __future__ import annotations
@@ -55,7 +56,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypedDict
 
-from atoll.core.arithmetic import total
 from atoll.core.effects import Merge, MergeTerm
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -138,16 +138,17 @@ def _shares_among(
         data_of(name, site, run): site.rows if by_size else run.shares.get(name, 1.0)
         for name, site in sites.items()
     }
-    if run.distribution == "non-iid" and len(state.processes) < settings.M:
+    if run.distribution == "non-iid" and state.num_to_come(settings.M):
         sizes[NOT_JOINED] = max(sizes.values(), default=1.0)
     whole = math.fsum(sizes.values())
     return {data: size / whole for data, size in sizes.items()}
 
 
 def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
-    """The sites whose data has a share, although nobody who has that data is here."""
+    """The sites whose data has a share and still needs training, but is at no site that is here."""
     data = _sharing_data(state, run)
-    here = {data.get(name) for name in (*state.roster.names(LIVE), *state.roster.names(BUSY))}
+    names_here = (*state.roster.names(LIVE), *state.roster.names(BUSY), *state.resting)
+    here = {data.get(name) for name in names_here}
     names = [name for name in data if data[name] not in here]
     if NOT_JOINED in shares_of(state, settings, run):
         names.append("a site that hasn't joined")
@@ -177,7 +178,11 @@ def counted(
         source = data[term.learner]
         steps = term.pseudo_gradient.steps * _relative_size(state, term.learner)
         offered[source] += steps * term.scale * largest / shares[source]
-    last = min(before[source] + offered[source] for source in shares)
+    trained = {data.get(name) for name in state.resting}  # nobody has to wait for that data
+    last = min(
+        (before[source] + offered[source] for source in shares if source not in trained),
+        default=max(before[source] + offered[source] for source in shares),
+    )
     longest_lead = settings.interval_steps(fragment.version, fragment.needed_steps)
     limit = last + (0 if absent(state, settings, run) else longest_lead)
     gained = {source: min(offered[source], max(0.0, limit - before[source])) for source in shares}
@@ -245,33 +250,47 @@ def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
     return speeds
 
 
-def keeps_half(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
-    """Whether half of the budget is kept for sites that haven't shown their data."""
+def is_half_reached(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
+    """Whether the rest of the budget is kept for sites that haven't shown their data."""
     if run.distribution != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
         return False
-    if not state.length.limit(run):  # whole loops don't stop for it
+    if state.length.ends_with_loops(run):  # they can't be stopped
         return False
-    if state.has_site_given_up:  # it will never show its data
+    if not 0 < state.length.total(run) // 2 <= state.progress or state.given_up:
         return False
-    steps = _by_data(state, run, lambda site: site.steps).values()
+    shown = have_shown_data(state, settings, run)
+    if is_open(state, run) and _look_iid(state, shown):
+        return False
+    if state.num_to_come(settings.M):
+        return True
+    sites = expected(state).items()
+    data_shown = {data_of(name, site, run) for name, site in sites if name in shown}
+    is_too_early = any(data_of(name, site, run) not in data_shown for name, site in sites)
+    # Sites beyond M aren't waited for.
+    return (
+        is_open(state, run)
+        and len(sites) > 1
+        and is_too_early
+        and len(state.processes) <= settings.M
+    )
+
+
+def have_shown_data(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """The sites that have taken enough steps for their losses to show non-IID data."""
     batches = [member.tokens / member.step for member in state.roster.everybody() if member.step]
     step_size = max([1.0, *batches]) if run.unit == "tokens" else state.length.size_of(0)
     length = state.length.total(run) / step_size
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
-    is_too_early = is_open(state, run) and len(steps) > 1 and min(steps) < enough
-    num_joined = len(state.processes)
-    if is_open(state, run) and _look_iid(state, enough):
-        return False
-    if num_joined < settings.M:
-        return True
-    return num_joined == settings.M and is_too_early  # sites beyond M aren't waited for
+    steps = {member.name: member.own_steps for member in state.trusted()}
+    sites = expected(state).items()
+    return [name for name, site in sites if max(site.steps, steps.get(name, 0)) >= enough]
 
 
-def _look_iid(state: SyncerState, enough_steps: float) -> bool:
+def _look_iid(state: SyncerState, shown: list[str]) -> bool:
     """Whether two sites have shown their data, and nothing suggests that any is different."""
-    sites = expected(state).values()
-    shown = [site for site in sites if site.data or site.steps >= enough_steps]
-    return len(shown) > 1 and len({site.data for site in sites}) == 1
+    sites = expected(state)
+    known = [name for name, site in sites.items() if site.data or name in shown]
+    return len(known) > 1 and len({site.data for site in sites.values()}) == 1
 
 
 def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
@@ -279,7 +298,7 @@ def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> i
     shares = _shares_among(expected(state), state, settings, run)
     steps = _by_data(state, run, lambda site: site.counted * state.length.size_of(site.step_size))
     whole = math.fsum(steps.values())
-    if state.phase != TRAINING or state.proposed or not whole:
+    if state.phase != TRAINING or state.proposed or not whole or state.length.ends_with_loops(run):
         return state.length.extra
     sites = expected(state).items()
     if not all(state.length.may_grow_for(name, site.plan, run) for name, site in sites):
@@ -338,22 +357,15 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
             site.steps *= state.spent / spent_before
             site.counted *= state.spent / spent_before
             site.work *= state.spent / spent_before
-    sizes = run.fragment_sizes or (1,) * len(state.fragments)
     for term in merge.terms:
         if term.learner not in state.sites:
             continue
-        pseudo_gradient, site = term.pseudo_gradient, state.sites[term.learner]
+        site = state.sites[term.learner]
         site.clocks.unmerged_s = 0.0  # also if the model is held, which has its own limit
         if term.counts:
-            steps = pseudo_gradient.steps * sizes[merge.fragment] / total(sizes)
-            site.steps += steps
-            site.counted += steps * term.counts
-            worth = state.length.worth_of(pseudo_gradient.id.learner, site.plan, run)
-            site.work += (
-                steps
-                * term.counts
-                * (pseudo_gradient.tokens / pseudo_gradient.steps if run.budget_tokens else worth)
-            )
+            share = run.share_of_fragment(merge.fragment, len(state.fragments))
+            site.steps += share * term.pseudo_gradient.steps
+            site.counted += share * term.pseudo_gradient.steps * term.counts
 
 
 # ---------------------------------------------------------------- for people
@@ -472,8 +484,8 @@ def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> di
     for name, site in sorted(state.sites.items()):
         data, plan = data_of(name, site, run), site.plan or Plan()
         size = state.length.size_of(site.step_size) / state.length.config_step_size
-        if state.length.loops.crew:
-            size *= state.length.loops.share_of(name)
+        if site.counted and run.unit == "steps":  # its steps may have had slices of their batches
+            size = site.work / site.counted / state.length.config_step_size
         found[name] = Seen(
             data=data,
             steps=site.steps * size,

@@ -1,4 +1,5 @@
-"""Every run ends: a site whose work doesn't count is stopped, and a run without any other ends.
+"""Nothing idles: a site whose work doesn't count is stopped, and a run without any other is
+suspended.
 
 Each trusted site has three clocks. With the defaults, and steps of a second:
 
@@ -6,6 +7,9 @@ Each trusted site has three clocks. With the defaults, and steps of a second:
     in one announced pause           1 hour        an evaluation that hangs
     in the loop, since a step        30 minutes    a deadlock, or a scaler that skips every step
     in the loop, since a merge       34 minutes    a link that never suffices
+
+A forward pass or a skipped sample is a sign of life, and sets the first two clocks back like a
+step. So an evaluation may take any time, unless it hangs.
 
 The first steps get an hour too, because they may compile. Slow steps and long rounds add to the
 limits. A large model adds the time for one fragment at about 1 Mbit/s, because a merge of any
@@ -31,7 +35,7 @@ from atoll.core.syncer.timing import quorum_step_s
 MOST_SKIPPED = 30
 """A scaler halves its scale whenever it skips a step. After so many, no scale is left to try."""
 NOTHING_COUNTS = "no site's training was reaching the model"
-"""Why such a run has ended."""
+"""Why such a run is suspended."""
 IF_NORMAL = "If that is normal, raise {} under [run]"
 WHOLE_LIMIT, HALF_LIMIT = 1.0, 0.5
 """A site is stopped at the whole of a limit. Half of it only serves `is_hopeless`."""
@@ -44,15 +48,23 @@ def note_report(
     clocks, said = state.sites[member.name].clocks, member.said
     took_s = min(state.now_s - clocks.reported_s, settings.silence_s)
     clocks.reported_s = state.now_s
-    clocks.paused_s = clocks.paused_s + took_s if said.busy else 0.0
-    if has_stepped:
+    # A loop whose steps are all skipped has forward passes too.
+    shows_life = said.signs_of_life != clocks.signs_of_life and said.received.skipped < MOST_SKIPPED
+    clocks.signs_of_life = said.signs_of_life
+    if shows_life:
+        member.alive_s = state.now_s
+    clocks.busy_s = clocks.busy_s + took_s if said.busy else 0.0
+    clocks.paused_s = clocks.paused_s + took_s if said.busy and not shows_life else 0.0
+    if has_stepped or shows_life:
         clocks.idle_s = 0.0
     is_waiting_for_model = not member.step and (said.backlog or state.phase == INITIAL)
     if said.busy or member.has_stopped or is_waiting_for_model:
         return
-    if not has_stepped:
+    if not (has_stepped or shows_life):
         clocks.idle_s += took_s
-    if member.step and not _do_merges_wait(state, settings):
+    # Work is only sent between two steps, so the time of one very long step doesn't count.
+    is_between_steps = said.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
+    if member.step and is_between_steps and not _do_merges_wait(state, settings):
         clocks.unmerged_s += took_s
 
 
@@ -60,7 +72,10 @@ def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
     """Whether merges wait for something that has a deadline of its own."""
     if intervals.is_paused(state) or state.held_since_s != NEVER:
         return True
-    pausing = (site.said.busy or not site.step or site.state == AWAY for site in state.trusted())
+    pausing = (
+        site.said.busy or not site.step or site.has_stopped or site.state == AWAY
+        for site in state.trusted()
+    )
     return settings.quorum > 1 and any(pausing)
 
 
@@ -77,7 +92,7 @@ def why_stalled(
         return None
     code, held_s = HUNG if member.merged_tokens else STALLED, max(run.max_held_s, run.patience_s)
     if clocks.paused_s > share * held_s:
-        text = f"{name} has paused for {_minutes(clocks.paused_s)}"
+        text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
         return Reason(code, f"{text}. {IF_NORMAL.format('max_held_s')}")
     skipped = member.said.received.skipped
     if skipped >= MOST_SKIPPED and clocks.idle_s > share * run.patience_s:
@@ -85,7 +100,7 @@ def why_stalled(
         return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
     steps_s = settings.busy_after_steps * member.step_s
     if clocks.idle_s > share * (run.patience_s + steps_s if steps_s else held_s):
-        text = f"{name} has taken no step for {_minutes(clocks.idle_s)}"
+        text = f"{name} has taken no step for {duration(clocks.idle_s)}"
         return Reason(
             code, f"{text}. {IF_NORMAL.format('patience_s' if steps_s else 'max_held_s')}"
         )
@@ -96,7 +111,7 @@ def why_stalled(
     elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run):
         return None  # no single site is to blame
     if steps_s and clocks.unmerged_s > share * limit_s:
-        text = f"no work of {name} has been merged for {_minutes(clocks.unmerged_s)}"
+        text = f"no work of {name} has been merged for {duration(clocks.unmerged_s)}"
         return Reason(STALLED, f"{text}. Check its link, and the syncer's log")
     return None
 
@@ -117,5 +132,15 @@ def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     return not state.has_trusted(state.expected_back(run.patience_s))
 
 
-def _minutes(seconds: float) -> str:
+def long_pauses(state: SyncerState, run: RunSettings) -> list[str]:
+    """A warning for each site that shows life, but hasn't trained for very long."""
+    return [
+        f"{member.name} has been busy with {member.said.busy} for over {duration(run.max_held_s)}"
+        for member in state.trusted()
+        if state.sites[member.name].clocks.busy_s > run.max_held_s
+    ]
+
+
+def duration(seconds: float) -> str:
+    """A time, for people."""
     return f"{seconds / 60:.0f} min" if seconds >= 100 else f"{seconds:.0f} s"

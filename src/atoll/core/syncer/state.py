@@ -4,9 +4,10 @@ The state consists of plain values that can be saved and restored. Records chang
 `apply`, in numerical order. The same code runs live and after a restart.
 
 Kinds of records: `incarnation` (a life began, and ended the one before it), `departed` (a life
-ended), `retired` and `gave_up` (a site won't be back), `lease` and `read` (leases), `phase`,
-`non-iid` (see `shares.py`), `loop` (see `loops.py`), `seat` (see `seats.py`). When a life ends, its
-leases are freed without records of their own. `Rounds` handles the records of merges.
+ended), `listed` (the sites that the user has started), `finished`, `retired` and `gave_up` (a site
+won't be back), `lease` and `read` (leases), `phase`, `non-iid` (see `shares.py`), `loop` (see
+`loops.py`), `slices` (see `slices.py`), `seat` (see `seats.py`). When a life ends, its leases are
+freed without records of their own. `Rounds` handles the records of merges.
 
 **Missing sites.** The run expects every site that has joined to stay until the site's loop ends on
 its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
@@ -28,26 +29,28 @@ smaller. The status says how many have joined.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Literal, TypeVar, cast
 
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
 from atoll.core.ids import Mark, PseudoGradient, PseudoGradientId, digest_of_weights
+from atoll.core.job import BatchSlice
 from atoll.core.plans import Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
-from atoll.core.reasons import ENDED, Reason
+from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM, outer_momentum
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.sync_interval import SyncInterval
 from atoll.core.syncer.iid import RecentLosses, Signs
 from atoll.core.syncer.leases import LeaseBook, blocks_in
-from atoll.core.syncer.length import FIRST, Length, WholeLoops
+from atoll.core.syncer.length import EDITS, Length
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import BUSY, LEFT, Member, Roster, new_member
 from atoll.core.syncer.schedule import Schedule
-from atoll.core.syncer.seats import Seats
+from atoll.core.syncer.seats import LoopEnd, Seat, Seats
 from atoll.core.syncer.weights import UsualStep, are_steps_credible, capped_sum, credible_tokens
 
 _V = TypeVar("_V")
@@ -65,6 +68,41 @@ RIVALRY_S = 60.0
 REMEMBERED = 4096
 """How many former processes to remember."""
 GAVE_UP = "its command has failed for good"
+STARTING_AGAIN = "it is being started again"
+
+Cause = Literal["trained", "nobody_left", "stopped", "site_missing", "stalled"]
+"""Why a run begins to end, see `verdict.py`."""
+Outcome = Literal["complete", "incomplete", "suspended"]
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """A decision to end the run. `why` is for people."""
+
+    cause: Cause
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class SlicePlan:
+    """The seats' slices, from one position in the run's order until the next division."""
+
+    first_row: int
+    period: int
+    slices: dict[int, BatchSlice] = field(hash=False)
+
+
+@dataclass(slots=True)
+class Loops:
+    """What a run of plain loops has decided, besides its seats. See `loops.py` and `slices.py`."""
+
+    began_s: float = -NEVER
+    """When the last site that was on time joined."""
+    divisions: list[SlicePlan] = field(default_factory=list)
+    have_overlapped: bool = False
+    """Whether the batch has ever been too small to give each site a slice of its own."""
+    have_begun_again: bool = False
+    """Whether every loop was restarted, so that the run is longer than its config."""
 
 
 @dataclass(slots=True)
@@ -205,14 +243,17 @@ class Missing:
     why: str
     is_done: bool = False
     """Whether its loop has ended, or it has given up. Then only its data is missed."""
+    has_given_up: bool = False
 
 
 @dataclass(slots=True)
 class Clocks:
     """For how long a site's process hasn't done the run any good, see `stalls.py`."""
 
+    signs_of_life: int = 0
     reported_s: float = 0.0
     paused_s: float = 0.0
+    busy_s: float = 0.0
     idle_s: float = 0.0
     unmerged_s: float = 0.0
 
@@ -226,7 +267,9 @@ class TrustedSite:
     rows: int = 0
     step_size: int = 0
     seat: int = 0
-    """See `RunProgress`. No two sites that the run expects have the same."""
+    """See `seats.py`. No two sites that are present have the same."""
+    has_finished: bool = False
+    """Whether its loop has ended by itself, so that it won't come back."""
     steps: float = 0.0
     """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
     counted: float = 0.0
@@ -272,7 +315,16 @@ class SyncerState:
     """What the length was when the phase began. It shows whether the run has grown since."""
     proposed: str = ""
     """The next phase, until its record is on disk."""
-    stop_why: str = ""
+    stop: Stop | None = None
+    """Set once the run is to end, until it trains again."""
+    outcome: Outcome | None = None
+    """What the count has said after the last merge (`verdict.py`)."""
+    is_resumed: bool = False
+    """Whether the user has started the sites again while the run was being suspended."""
+    idle_since_s: float = NEVER
+    """Since when sites have been waiting, while none adds to the model."""
+    retried_at: int = -1
+    """How much was merged when the run last went back to training, because work was lost."""
     finishing_s: float = 0.0
     """When the sites were told to stop."""
     initialiser: str = ""
@@ -321,7 +373,14 @@ class SyncerState:
     unmerged: float = 0.0
     progress: float = 0.0
     """How much of the budget is trained. For this and the fields around it, see `progress.py`."""
+    done: float = 0.0
+    """The same from 0 to 1. `due` is the length, as far as `ledger.py` knows it."""
+    due: float = 0.0
+    is_trained: bool = False
+    resting: list[str] = field(default_factory=list)
+    """The sites that have to stop because their own part is trained, while the run goes on."""
     length: Length = field(default_factory=Length)
+    loops: Loops = field(default_factory=Loops)
     seats: Seats = field(default_factory=Seats)
     usual_step: UsualStep = field(default_factory=UsualStep)
     """See `weights.why_implausible`."""
@@ -346,8 +405,10 @@ class SyncerState:
     """When any fragment was last called. A call that is due may wait until `call_at_s`."""
     call_at_s: float = NEVER
     tally: Tally = field(default_factory=Tally)
-    has_site_finished: bool = False
-    """Whether a site's command has got to the end of its loop before the run has ended."""
+    listed: list[str] = field(default_factory=list)
+    """The sites that `atoll up` has started last; empty in a run that was started by hand."""
+    lists_own_data: bool = False
+    """Whether their commands name different data."""
 
     sites: dict[str, TrustedSite] = field(default_factory=dict)
     """The trusted sites. This and the following fields are for `shares.py`."""
@@ -357,8 +418,7 @@ class SyncerState:
     non_iid_why: str = ""
     """The sign that the data is non-IID; empty if there has been none."""
     held_since_s: float = NEVER
-    """Since when merges have given trusted work no weight, because some data is too far behind.
-    After `max_held_s` the run ends."""
+    """Since when merges have given trusted work no weight, because some data is too far behind."""
 
     first_training: str = ""
     """What the first trusted site said about its training. Later sites may have loaded a checkpoint
@@ -377,21 +437,27 @@ class SyncerState:
         """By the merge rule, or by the first site, which is known sooner."""
         return self.is_new_model or self.first_training == NEW_MODEL
 
-    def worth_of(self, member: Member, run: RunSettings) -> float:
-        """How much a learner's step counts in a length of steps."""
-        return self.length.worth_of(member.name, member.plan, run)
+    def worth_of(self, member: Member) -> float:
+        """How much a learner's next step counts in a length of steps."""
+        return self.length.worth_of(member.plan) * member.part.size
 
     @property
     def needed_steps(self) -> int:
         """The most steps that the links have needed for a recent round of any fragment."""
         return max(fragment.needed_steps for fragment in self.fragments)
 
-    def is_deserted(self, patience_s: float = NEVER) -> bool:
-        """Whether no trusted site is training, or may come back to train. One that has been missing
-        for `patience_s` isn't expected any more.
+    def unseen(self, M: int) -> list[str]:
+        """The sites that the run expects, but that have never joined. If it was started by hand,
+        it only knows their number, and their names are empty.
         """
-        present = [member.name for member in self.roster.everybody()]
-        return not self.has_trusted([*present, *self.expected_back(patience_s)])
+        if self.listed:
+            return [name for name in self.listed if name not in self.processes]
+        given_up = [name for name in self.missing if name not in self.processes]
+        return [*given_up, *[""] * (M - len(self.processes) - len(given_up))]
+
+    def num_to_come(self, M: int) -> int:
+        """How many of the run's first M sites have yet to join."""
+        return min(M - len(self.processes), len(self.unseen(M))) if len(self.processes) < M else 0
 
     def expected_back(self, patience_s: float) -> list[str]:
         """The sites that have been missing for less than this, and haven't finished or given up."""
@@ -401,15 +467,10 @@ class SyncerState:
             if not missing.is_done and self.now_s - missing.since_s < patience_s
         ]
 
-    def is_abandoned(self, M: int) -> bool:
-        """Whether sites have given up, and no other is left, not even one that is still queued."""
-        knows_all = len({*self.processes, *self.missing}) >= M
-        return self.has_site_given_up and self.is_deserted() and knows_all
-
     @property
-    def has_site_given_up(self) -> bool:
-        """Whether a missing site's command has failed for good."""
-        return any(missing.why == GAVE_UP for missing in self.missing.values())
+    def given_up(self) -> list[str]:
+        """The missing sites whose commands have failed for good."""
+        return [name for name, missing in self.missing.items() if missing.has_given_up]
 
     def disagreement(self) -> str:
         """How the configs of the learners differ; empty if they don't."""
@@ -442,6 +503,8 @@ class SyncerState:
     def may_replace(self, new: str, old: str) -> bool:
         """Whether a new site can stand in for a missing one, as far as anybody can tell."""
         ours, theirs = self.sites.get(new), self.sites.get(old)
+        if old in self.listed:  # the user still has that site
+            return False
         if theirs is None:  # a guest is missing
             return True
         if ours is None:  # nothing is merged with guests alone, so the run still needs that site
@@ -479,12 +542,12 @@ class SyncerState:
         """Whether a newer process has taken over this process's name."""
         return _key(name, process) in self.replaced
 
-    def stop(self, member: Member, reason: Reason) -> None:
+    def bar(self, member: Member, reason: Reason) -> None:
         """Don't let this member's process join again."""
         remember(self.stopped, _key(member.name, member.process), reason)
 
     def why_stopped(self, name: str, process: str) -> Reason | None:
-        """What `stop` was told about this process, if anything."""
+        """What `bar` was told about this process, if anything."""
         return self.stopped.get(_key(name, process))
 
     def forget(self, member: Member) -> None:
@@ -517,9 +580,15 @@ class SyncerState:
                 self._end_life(fields)
             case "retired":
                 self.missing.pop(fields["learner"], None)
+                self.seats.vacate(fields["learner"])
+            case "listed":
+                self._list_sites(fields)
+            case "finished":
+                self._finish(fields)
             case "gave_up":
-                absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True)
+                absence = Missing(float(fields["since_s"]), GAVE_UP, True, has_given_up=True)
                 remember(self.missing, fields["learner"], absence)
+                self._doubt_end_of(fields["learner"])
             case "lease":
                 self.leases.saved(
                     int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
@@ -532,10 +601,10 @@ class SyncerState:
                 self.non_iid_why, self.length.extra = fields["why"], int(fields["extra"])
             case "seat":
                 self.seats.rows[int(fields["seat"])] = int(fields["row"])
-            case "loop":
-                name, arrival = fields["learner"], fields["arrival"]
-                self.length.begin_loop(name, arrival, float(fields["at_s"]), self.spent)
-                self.has_site_finished &= arrival != FIRST
+            case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
+                self._seat_loop(fields, settings.P)
+            case "slices":
+                self._divide(fields)
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
         name, process = fields["learner"], fields["process"]
@@ -549,7 +618,7 @@ class SyncerState:
             return
         self.from_newer_copy.pop(name, None)
         self.stopped_why = ""
-        is_new = name not in self.processes
+        is_new, is_new_process = name not in self.processes, self.processes.get(name) != process
         before = self.processes.get(name, process)
         if before != process:
             remember(self.replaced, _key(name, before), incarnation)
@@ -575,10 +644,14 @@ class SyncerState:
         else:
             self.missing.pop(name, None)
         if name in self.sites:
-            self._find_seat(name)
+            if self.phase != ENDED or fields["role"] == EDITS:  # or it only gets the final model
+                self._take_seat(member, is_new_process)
             if "furthest_row" in fields:
-                self.seats.take(self.sites[name].seat, settings.M, int(fields["furthest_row"]))
+                furthest_row = int(fields["furthest_row"])
+                self.seats.take_stream(self.sites[name].seat, settings.M, furthest_row)
             self._follow_plan(name, member.plan, fields)
+            if (seat := self.seats.of(name)) and seat.plan.job.epochs:
+                seat.dataset = self.length.dataset_of(name, self.length.plans.get(name, seat.plan))
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 
@@ -595,16 +668,99 @@ class SyncerState:
             for other in self.sites.values():
                 other.losses = RecentLosses()
 
-    def _find_seat(self, name: str) -> None:
-        """A site keeps its seat, unless another has got it meanwhile."""
-        others = {*(other.name for other in self.roster.everybody()), *self.missing} - {name}
-        taken = {self.sites[other].seat for other in sorted(others) if other in self.sites}
-        if self.sites[name].seat in taken:
-            self.sites[name].seat = min({*range(len(taken) + 1)} - taken)
+    def _take_seat(self, member: Member, is_new_process: bool) -> None:
+        """A site keeps its seat, unless another has got it meanwhile. Otherwise it inherits the
+        first free seat that had the same data, or gets a new one.
+        """
+        name, plan, taken = member.name, member.plan or Plan(), self.seats.taken
+        expected = {*(other.name for other in self.roster.everybody()), *self.missing, *self.listed}
+        in_use = {self.sites[other.name].seat for other in self.trusted()}
+        own = [number for number, seat in taken.items() if seat.site == name]
+        free = [
+            number
+            for number, seat in sorted(taken.items())
+            if seat.site not in expected and number not in in_use and seat.end is None
+            if not seat.plan.job.data.differs_from(plan.job.data)
+        ]
+        number = next(iter(own or free), min({*range(len(taken) + 1)} - taken.keys()))
+        seat, site = taken.setdefault(number, Seat(plan=plan)), self.sites[name]
+        self.length.hand_over(seat.dataset, name)
+        if is_new_process:
+            self._doubt_end_of(name)
+            site.has_finished = seat.is_whole = False
+            if not plan.assignment.ends_itself:
+                seat.end = None
+        is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
+        seat.site, seat.plan, site.seat = name, seat.plan if is_resumed else plan, number
+
+    def _doubt_end_of(self, name: str) -> None:
+        """A site's command hasn't succeeded, so an error may have ended its loop."""
+        seat = self.seats.of(name)
+        if seat is not None and seat.end is not None and not seat.end.is_final:
+            seat.end = None
+
+    def _finish(self, fields: dict[str, str]) -> None:
+        name, site = fields["learner"], self.sites[fields["learner"]]
+        end = LoopEnd(**json.loads(fields["end"]))
+        site.has_finished = end.is_final
+        self.seats.taken[site.seat].end = end
+        for seat in self.seats.taken.values() if end.is_final else ():
+            seat.is_whole &= not seat.began_at  # it only led because the end was unknown
+        if end.is_final and "is_needed" not in fields:
+            self.missing.pop(name, None)
+
+    def _list_sites(self, fields: dict[str, str]) -> None:
+        names = fields["sites"].split()
+        for name in self.listed:
+            if name not in names:
+                self.seats.vacate(name)
+                if name not in self.processes:
+                    self.missing.pop(name, None)
+        self.listed, self.lists_own_data = names, "has_own_data" in fields
+        self.idle_since_s = NEVER
+        for name in names:  # `atoll up` tells us again if it leaves a finished site alone
+            self.sites.get(name, TrustedSite()).has_finished = False
+            if name in self.given_up:
+                self.missing[name] = Missing(self.now_s, STARTING_AGAIN)
+
+    def _seat_loop(self, fields: dict[str, str], P: int) -> None:
+        name, number = fields["learner"], int(fields["seat"])
+        site = self.sites[name]
+        if number != site.seat:
+            old = self.seats.taken[site.seat]
+            reached = int(fields["left_at"])
+            old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
+            old.site, old.is_whole, site.seat = "", False, number
+            seat = self.seats.taken.setdefault(number, Seat("", old.plan, old.dataset))
+            seat.site = name
+        seat = self.seats.taken[number]
+        seat.is_whole, seat.began_at = "is_whole" in fields, float(fields["began_at"])
+        self.loops.have_begun_again |= seat.is_whole and seat.began_at > 0
+        if "on_time_s" in fields:
+            self.loops.began_s = float(fields["on_time_s"])
+
+    def _divide(self, fields: dict[str, str]) -> None:
+        new = [
+            SlicePlan(first_row, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
+            for first_row, period, slices in json.loads(fields["divisions"])
+        ]
+        loops = self.loops
+        kept = [division for division in loops.divisions if division.first_row < new[0].first_row]
+        loops.divisions = [*kept, *new]
+        for number, seat in self.seats.taken.items():
+            seat.is_whole &= number in new[0].slices  # its loop will skip batches
+        for division in new:
+            starts = [part.start for part in division.slices.values()]
+            loops.have_overlapped |= starts.count(0) > 1
 
     def _follow_plan(self, name: str, plan: Plan | None, fields: dict[str, str]) -> None:
         """Take the run's length and data from a trusted site, as far as the record says so."""
+        planned, is_loop = self.length.planned, plan is not None and plan.assignment.ends_itself
         self.length.follow(name, plan, fields["role"], fields["data"], self.now_s)
+        is_alone = not any(other.connected for other in self.trusted())
+        if self.length.planned > planned and fields["role"] == EDITS and is_loop and is_alone:
+            self.loops = Loops()  # longer loops start from their beginning
+            self.seats.taken = {self.sites[name].seat: Seat(name, plan or Plan())}
         is_free = not self.leases.items or "replaces_data" in fields
         if plan is not None and "lease_items" in fields and is_free:
             data, size = plan.job.data, int(fields["lease_items"])
@@ -618,12 +774,12 @@ class SyncerState:
         if member is None:
             return
         self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
-        loops = self.length.loops
-        if "is_done" in fields and member.name in (*loops.on_time, *loops.late):
-            loops.finished.append(member.name)
         heir = self.roster.members.get(fields.get("heir", ""))
         if heir is not None:
             heir.in_place_of = member.name
+            ours, theirs = (each.plan or Plan() for each in (member, heir))
+            if not ours.job.data.differs_from(theirs.job.data):
+                self.seats.vacate(member.name)
         elif fields.get("missing"):
             missing = Missing(
                 float(fields["since_s"]), fields["missing"], is_done="is_done" in fields
@@ -636,8 +792,8 @@ class SyncerState:
             self.forget(member)
 
     def _set_phase(self, fields: dict[str, str]) -> None:
-        goes_on = self.phase in (FINISHING, ENDED) and fields["phase"] == TRAINING
-        if self.phase == INITIAL:
+        goes_on = self.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
+        if self.phase == INITIAL and fields["phase"] != SUSPENDED:
             self.new_site_s = self.length.founded_s = self.now_s
             if initialiser := self.sites.get(fields.get("initialiser", "")):
                 self.length.begin_with(initialiser.plan or Plan())
@@ -646,13 +802,16 @@ class SyncerState:
             self.initial_digest = digest if fields["phase"] == TRAINING else ""
         self.phase, self.why = fields["phase"], fields["why"]
         self.budget = int(fields["budget"])
+        self.outcome = cast(Outcome | None, fields.get("outcome"))
+        if "cause" in fields:
+            self.stop = Stop(cast(Cause, fields["cause"]), self.why)
         if self.phase == FINISHING:
             self.finishing_s = self.now_s
         if self.proposed == self.phase:
             self.proposed = ""
-        if goes_on:  # the run has become longer
-            self.stop_why, self.held_since_s, self.has_site_finished = "", NEVER, False
-            self.length.loops = WholeLoops()
+        if goes_on:
+            self.is_resumed = False
+            self.stop, self.held_since_s, self.idle_since_s = None, NEVER, NEVER
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 

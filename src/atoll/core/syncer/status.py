@@ -8,15 +8,25 @@ from typing import TypedDict
 from atoll.core.arithmetic import total
 from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import check, ending, extent, intervals, loops, progress, shares, stalls
+from atoll.core.syncer import (
+    check,
+    ending,
+    extent,
+    intervals,
+    ledger,
+    loops,
+    progress,
+    shares,
+    stalls,
+    verdict,
+)
 from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.length import ALL_FINISHED, ALL_TRAINED
 from atoll.core.syncer.news import progress_for
 from atoll.core.syncer.quorum import Round
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
-from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, SyncerState
+from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, Outcome, SyncerState
 
 
 class CoreStatus(TypedDict, total=False):
@@ -26,7 +36,13 @@ class CoreStatus(TypedDict, total=False):
     epoch: int
     phase: str
     why: str
-    """Why the run is ending."""
+    """Why the run is ending, or has ended."""
+    outcome: Outcome | None
+    """Set once the run has ended, or is suspended (`verdict.py`)."""
+    length: ledger.LengthKind
+    """How well the run's length is known. If it isn't, the shares of it below mean nothing."""
+    is_work_divided: bool
+    """Whether the sites have shared one machine's work, so that their time can be compared."""
     stopped_why: str
     """Why all sites were stopped at its start."""
     waiting: str
@@ -34,9 +50,11 @@ class CoreStatus(TypedDict, total=False):
     remark: str
     has_whole_loops: bool
     """Whether the run ends with its loops, which can only start from their beginning."""
-    is_deserted: bool
-    is_abandoned: bool
-    """See `SyncerState`."""
+    listed: list[str]
+    """The sites that `atoll up` has started last."""
+    finished: list[str]
+    given_up: list[str]
+    """The sites whose loops have ended, and those whose commands have failed for good."""
     registered: int
     live: int
     busy: int
@@ -49,8 +67,10 @@ class CoreStatus(TypedDict, total=False):
     share_merged: float
     """Of all that was trained. The rest is on its way, was lost, or ran too far ahead."""
     share_trained: float
-    left_tokens: float
     """From 0 to 1, with work that isn't merged yet."""
+    share_in_model: float
+    """The same without that work."""
+    left_tokens: float
     share_done: float
     """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
     sync_interval: int
@@ -68,10 +88,8 @@ class CoreStatus(TypedDict, total=False):
     """What the models have received (`check.py`)."""
     outlook: list[str]
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
-    failure: str
-    """Why the run's model isn't what the user has asked for. Only final once the run has ended."""
-    late_loops: list[str]
-    """A warning for each site that the run won't wait for."""
+    site_warnings: list[str]
+    """For loops that won't run to their end, and for very long evaluations."""
     seen: dict[str, shares.Seen]
     shares_left_s: float | None
     """See `shares.left_s`."""
@@ -98,25 +116,31 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or shares.slowed_by(state, settings, run)
         or interval_why
     )
-    skipped = state.length.skipped(run)
-    spent, length = skipped + state.spent, skipped + state.length.total(run)
-    final_tokens, share_trained = _final_tokens(state, run), progress.shown(state, run)
-    if not state.length.limit(run) and state.why.startswith(ALL_FINISHED):
-        length, final_tokens = spent, state.merged  # the length was only an estimate
-        share_trained = 1.0
-    has_stalled = state.why.startswith(stalls.NOTHING_COUNTS)
+    found, skipped = ledger.count(state, settings, run), state.length.skipped(run)
+    # Work beyond the length is shown too, unless it is another dataset's that is missing.
+    spent = skipped + (found.merged if found.datasets else found.whole.merged)
+    length = skipped + found.whole.due + found.unseen_due
+    final_tokens, share_trained = (
+        _final_tokens(state, run, found),
+        progress.shown(state, run, found),
+    )
+    late = [loops.warning_for(state, run, member) for member in state.trusted()]
     return {
         "run": run.run,
         "epoch": state.epoch,
         "phase": state.phase,
         "why": state.why,
+        "outcome": state.outcome,
+        "length": found.length,
+        "is_work_divided": _is_work_divided(state, run, found),
         "stopped_why": state.stopped_why,
         "waiting": state.stopped_why or waiting,
         "pause": pause,
         "remark": remark,
-        "has_whole_loops": state.length.kind(run) is state.length.loops,
-        "is_deserted": bool(state.processes) and state.is_deserted(),
-        "is_abandoned": state.is_abandoned(settings.M),
+        "has_whole_loops": state.length.ends_with_loops(run),
+        "listed": state.listed,
+        "finished": [name for name, site in state.sites.items() if site.has_finished],
+        "given_up": state.given_up,
         "sync_interval": max(settings.H, state.needed_steps),
         "sync_interval_why": interval_why,
         "registered": len(roster.everybody()),
@@ -127,20 +151,22 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged": state.merged,
         "budget": final_tokens,
         # Both are 0 if the budget is in tokens.
-        "merged_steps": 0 if run.budget_tokens else state.length.in_config_steps(spent, run),
-        "budget_steps": 0 if run.budget_tokens else state.length.in_config_steps(length, run),
+        "merged_steps": 0 if run.budget_tokens else state.length.in_config_steps(round(spent), run),
+        "budget_steps": 0
+        if run.budget_tokens
+        else state.length.in_config_steps(round(length), run),
         "share_merged": min(1.0, shares.share_counted(state) * state.merged / max(1, trained)),
         "share_trained": share_trained,
+        "share_in_model": min(1.0, (skipped + found.merged) / length) if length else 0.0,
         "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
-        "share_done": _share_done(state, run),
+        "share_done": _share_done(state, run, found),
         "counting": shares.choice(state, run),
         "by_shares": shares.are_in_force(state, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": check.findings(state),
-        "outlook": extent.remarks(state, run),
-        "failure": state.why if has_stalled else loops.dropped_work(state, run),
-        "late_loops": [loops.warning_for(state, name) for name in state.length.loops.late],
+        "outlook": extent.remarks(state, settings, run),
+        "site_warnings": [*filter(None, late), *stalls.long_pauses(state, run)],
         "seen": shares.seen(state, settings, run),
         "shares_left_s": shares.left_s(state, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
@@ -154,7 +180,7 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     num_sites = max(settings.M, len(members))
     sites = {
         member.name: SiteChanges(
-            member.plan, progress_for(state, run, member), num_sites, member.said.received
+            member.plan, progress_for(state, settings, run, member), num_sites, member.said.received
         )
         for member in members
     }
@@ -168,20 +194,29 @@ def _pause_or_wait(
     pause = _pause(state, settings)
     if pause:
         return pause, ""
-    waiting = _why_stalled(state, settings, run) or _why_held(state, settings, run)
+    waiting = _why_stalled(state, settings, run) or _why_idle(state, settings, run)
     if not waiting and intervals.is_paused(state):
         who = enumerated(state.measuring)
         return f"merging pauses until the link of {who} has been measured", ""
     return "", waiting
 
 
-def _final_tokens(state: SyncerState, run: RunSettings) -> int:
+def _is_work_divided(state: SyncerState, run: RunSettings, found: ledger.Count) -> bool:
+    is_repeated = state.loops.have_overlapped or state.loops.have_begun_again
+    kind = loops.kind_of(state, run)
+    # Loops may only seem to have their own data, as when two CPUs round differently.
+    is_undeclared = kind == "own" and run.data_rule != "own" and not state.lists_own_data
+    is_duplicate = kind == "duplicate" or is_undeclared or run.allow_duplicate_work
+    return found.length == "known" and not (is_repeated or is_duplicate)
+
+
+def _final_tokens(state: SyncerState, run: RunSettings, found: ledger.Count) -> int:
     """The merged tokens at which the run will end, if it goes on as so far. They differ from the
     budget if that counts steps, or if guests add work.
     """
-    if not state.spent:
-        return run.budget_tokens
-    return state.length.total(run) * state.merged // state.spent
+    if run.budget_tokens and state.merged == state.spent:
+        return round(found.whole.due)
+    return round(found.whole.due * state.merged / found.whole.merged) if found.whole.merged else 0
 
 
 def _away(state: SyncerState) -> str:
@@ -192,8 +227,7 @@ def _away(state: SyncerState) -> str:
 
 def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
-    half = state.length.total(run) // 2
-    if 0 < half <= state.progress and shares.keeps_half(state, settings, run):
+    if shares.is_half_reached(state, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return shares.HALF_KEPT.format(math.ceil(left_s))
     if len(state.processes) < settings.M:
@@ -201,12 +235,16 @@ def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     return ""
 
 
-def _share_done(state: SyncerState, run: RunSettings) -> float:
+def _share_done(state: SyncerState, run: RunSettings, found: ledger.Count) -> float:
+    """A run that continues this one skips this share of every dataset, so the slowest counts."""
     if not state.spent:
         return run.done_before
-    if state.why.startswith((ALL_FINISHED, ALL_TRAINED)):
+    if state.outcome == "complete":
         return 1.0
-    return progress.share_of(state.spent, state, run)
+    behind = min((part.merged / part.due for part in found.datasets if part.due), default=1.0)
+    amount = 0.0 if found.unseen else min(found.merged, behind * found.whole.due)
+    # It mustn't say "no earlier run", or "a complete one".
+    return min(0.999, max(1e-9, progress.share_of(amount, found, state, run)))
 
 
 def _downloading(state: SyncerState) -> str:
@@ -229,6 +267,8 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
     """Why the run is making no progress, if it is stalled."""
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
+    if state.phase == SUSPENDED:
+        return f"the run is suspended: {state.why}"
     if state.phase == FINISHING:
         return _last_work(state, settings, run)
     if state.roster.live() and not state.trusted_live():
@@ -249,12 +289,10 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         is_training = any(member.step for member in state.roster.everybody())
         return f"{text}: {ready}" + ("; training has begun" if is_training else "")
     live = len(state.trusted_live())
+    if state.idle_since_s != NEVER:
+        return ""  # see `_why_idle`
     if not state.roster.everybody() and not state.missing and state.processes:
-        share = state.spent / max(1, state.length.total(run))
-        return (
-            f"all training loops have ended, but only {share:.0%} of the budget has been merged: "
-            "restart the sites, or end the run with `atoll down`"
-        )
+        return "all training loops have ended: restart the sites, or end the run with `atoll down`"
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
         return f"{live} of {settings.quorum} required sites are live"
     return ""
@@ -274,23 +312,18 @@ def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     return text
 
 
-def _why_held(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """Whose data the model is waiting for, unless that is a slow site's next pseudo-gradient."""
-    if state.held_since_s == NEVER:
+def _why_idle(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """Which site the others are waiting for, while none adds to the model."""
+    names = verdict.awaited_now(state, settings, run)
+    if not names:
         return ""
-    newest = max(state.fragments, key=lambda fragment: fragment.published_s)
-    names, held_s = shares.behind(state, run, newest), state.now_s - state.held_since_s
-    gone = shares.absent(state, settings, run)
-    if not gone and held_s < run.max_away_s:
-        return ""
-    if ended := [name for name in gone if name in state.length.loops.finished]:
-        return f"the loop has ended at {enumerated(ended)}, so no further work counts"
-    can_retire = any(name in state.sites for name in gone)  # not a site that has never joined
-    fix = f"; to go on without it: atoll remove RUN {gone[0]}" if can_retire else ""
-    return (
-        f"the model is held, because the data of {enumerated(gone or names)} is missing. In "
-        f"{max(0.0, run.max_held_s - held_s):.0f} s the run ends with the model that it has{fix}"
-    )
+    left_s = max(0.0, state.idle_since_s + run.max_held_s - state.now_s)
+    text = f"waiting for {enumerated(names)} to train its part"
+    if state.held_since_s != NEVER:
+        text = f"the model is held, because the data of {enumerated(names)} is missing"
+    can_retire = names[0] in state.sites and shares.are_in_force(state, run)
+    fix = f"; to go on without it: atoll remove RUN {names[0]}" if can_retire else ""
+    return f"{text}. In {stalls.duration(left_s)} the run is suspended{fix}"
 
 
 def doing(fragment: Fragment, state: SyncerState) -> str:

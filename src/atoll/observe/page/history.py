@@ -17,7 +17,7 @@ import msgspec
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.roster import AWAY, BUSY, LIVE
 from atoll.observe.held_out import HELD_OUT
-from atoll.observe.status import LearnerStatus, Status
+from atoll.observe.status import LearnerStatus, Status, is_at_rest
 from atoll.store import StoreError
 from atoll.store.interface import Blobs
 from atoll.store.log import documents
@@ -182,12 +182,14 @@ class History:
         """Add a new status."""
         past = self.past
         now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
-        is_over = past.status.get("phase") == ENDED
-        if is_over and status["phase"] != ENDED:
-            # The budget was raised, so the run continues, initially without learners.
+        is_over = is_at_rest(past.status)
+        if is_over and not is_at_rest(status):
+            # The run continues, initially without learners.
             is_over, self._doing = False, {}
         if status["phase"] == ENDED:  # learners that leave now aren't lost
             status = status | {"learners": at_the_end(past.status.get("learners", {}))}
+        elif is_at_rest(status):
+            status = status | {"learners": {}}
         else:
             status = status | {"learners": with_missing(past.status, status)}
         is_restarted = status["epoch"] != past.status.get("epoch", status["epoch"])

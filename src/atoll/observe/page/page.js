@@ -162,7 +162,7 @@ function fill(id, rows) {
 function drawHead() {
   const { status } = past;
   const silent_s = saved ? 0 : (performance.now() - heard_ms) / 1000;
-  const isOver = status?.phase === "ended";
+  const isOver = ["ended", "suspended"].includes(status?.phase);
   if (!status || (silent_s > SILENT_S && !isOver)) {
     const state = silent_s > SILENT_S || trouble ? "unknown" : "connecting";
     $("head").dataset.state = state;
@@ -185,15 +185,16 @@ function drawHead() {
     const rate = status.price_per_hour ? ` (${status.price_per_hour.toFixed(2)} an hour)` : "";
     details.push(`cost ${status.cost.toFixed(2)}${rate}`);
   }
-  const words = [percent(health.progress)];
+  const progress = status.length === "unknown" ? `${short(status.merged_steps)} steps` : percent(health.progress);
+  const words = [progress];
   if (["degraded", "stopped"].includes(health.state) && health.for_s >= 1) words.unshift(`for ${time(health.for_s)}`);
   if (health.left_s !== null) words.push(`${time(health.left_s)} left`);
   $("head").dataset.state = health.state;
   setText($("run"), status.run + (saved ? `, saved on ${new Date(past.at * 1000).toLocaleString()}` : ""));
-  setText($("state"), health.state === "finished" && health.progress < 0.995 ? "ended early" : health.state);
+  setText($("state"), health.state);
   setText($("progress"), words.join(", "));
   setText($("why"), [health.why, details.join(", ")].filter(Boolean).join("\n"));
-  document.title = `${health.state} ${percent(health.progress)} · ${status.run}`;
+  document.title = `${health.state} ${progress} · ${status.run}`;
 }
 
 // What each learner was doing at a given time, and since when.

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import Any
+
 import torch
 from torch import Tensor
 
-from atoll.core.job import LEAST_ROWS, BatchSlice, Data, Job, RunRules, assign
+from atoll.core.dealing import Hand, Heard, Slicer
+from atoll.core.job import LEAST_ROWS, Data, Job, RunRules, assign
 from atoll.core.marks import divided, division_of
 from atoll.core.plans import Plan
+from atoll.core.received import Received
 from atoll.simulator.training.site import SimulatedSite
 from atoll.simulator.training.task import Loop, Task
 from atoll.syncer.settings import SyncerSettings
@@ -32,8 +37,14 @@ class Script:
         """The rows in a site's first step."""
         return site.batch_size or self.task.batch_size
 
-    def rows(self, loop: Loop, site: SimulatedSite, step: int, part: BatchSlice) -> Tensor:
+    def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
+        """A new process begins the loop."""
+
+    def rows(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         return loop.next_rows(self.batch_size(site))
+
+    def received(self, name: str) -> Received:
+        return Received()
 
 
 class TrainerScript(Script):
@@ -62,14 +73,30 @@ class SlicedScript(Script):
         self.own_steps, num_rows = task.steps, len(task.data)
         num_epochs = 1 + task.steps * task.batch_size // num_rows
         order = torch.cat([torch.randperm(num_rows) for _ in range(num_epochs)])
-        self._batches = torch.split(order, task.batch_size)
+        self._batches = [batch.tolist() for batch in torch.split(order, task.batch_size)]
+        self._readers: dict[str, tuple[Slicer, Iterator[Any]]] = {}
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
         data = Data(self.task.batch_size, order="indexed", digest=SAME)
         return Plan.of(Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._least))
 
-    def rows(self, loop: Loop, site: SimulatedSite, step: int, part: BatchSlice) -> Tensor:
-        return torch.tensor(part.of(self._batches[step].tolist(), self._least))
+    def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
+        """See `Order`. All epochs are in one pass."""
+        return iter(self._batches[first : int(min(stop, len(self._batches)))])
+
+    def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
+        slicer = Slicer(self.plan(name, site).job, heard)
+        hand = Hand(self, self, len(self._batches), self.task.batch_size, start=0)
+        self._readers[name] = slicer, slicer.epoch(hand, 0)
+
+    def rows(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
+        slicer, batches = self._readers[name]
+        rows = torch.tensor(next(batches))
+        slicer.stepped()
+        return rows
+
+    def received(self, name: str) -> Received:
+        return Received(sliced=self._readers[name][0].progress)
 
 
 class MarkedScript(Script):

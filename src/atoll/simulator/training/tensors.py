@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor, nn
 
-from atoll.core import events as ev
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
+from atoll.core.received import Received
 from atoll.core.scaling import RATE
 from atoll.learner.model_files import was_loaded_by_name
 from atoll.learner.scaled_steps import (
@@ -131,6 +131,7 @@ class RunTensors(Payload):
         model, node = copy_of(self._first), self.world.learners[learner]
         loop = Loop(self._task, model, self._rows_of(learner))
         self._processes[learner] = SiteProcess(loop, tensors_of(model))
+        self.script.start(learner, self._sites[learner], lambda: node.core.state.run)
         ceiling = rate_ceiling(self.layout) if self._run.run.rate_factor == "auto" else math.inf
         for optimizer in loop.optimizers:
             steps = ScaledSteps(optimizer, lambda: node.core.state.run.scaling, ceiling)
@@ -153,21 +154,23 @@ class RunTensors(Payload):
         own = max(0, node.step - known.done_step) * known.step_share  # as in `Learner.progress`
         before = process.progress if known.budget == process.budget else 0.0
         process.progress, process.budget = max(before, (known.done + own) / (1 + own)), known.budget
-        rows = self.script.rows(process.loop, self._sites[learner], node.step, known.part)
+        rows = self.script.rows(learner, process.loop, self._sites[learner])
         progress = (node.step + 0.5) / own_steps if own_steps else process.progress
         process.figures = process.loop.step(rows, progress)
         node.island = replace(node.island, step_s=self.step_s(learner, len(rows)))
         if own_steps:
             process.figures[RATE] = rate_of(process.loop.optimizers[0])
         if node.step + 1 == own_steps:
-            self.world.clock.after(0.0, node.leave)
-            self.world.clock.after(0.0, lambda: self.world.syncer.tell(ev.Finished()))
+            self.world.clock.after(0.0, node.finish)
         self.steps[learner] += 1
         self.num_rows += len(rows)
         return len(rows)
 
     def figures(self, learner: str) -> dict[str, float]:
         return self._processes[learner].figures
+
+    def received(self, learner: str) -> Received:
+        return self.script.received(learner)
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
         process, known = self._processes[learner], self.world.learners[learner].core.state

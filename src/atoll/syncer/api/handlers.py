@@ -39,6 +39,7 @@ from atoll.protocol.constants import (
     RETIRE,
     REVOKE,
     SETTINGS,
+    SITES,
     STATUS,
     STOP,
 )
@@ -115,6 +116,7 @@ class Handlers:
             Command("GET", f"{root}/{MODEL_FILES}", self.get_model_files),
             Command("PUT", f"{root}/{MODEL_FILES}", self.put_model_files),
             Command("POST", f"{root}/{STOP}", self.stop),
+            Command("POST", f"{root}/{SITES}", self.sites),
             Command("POST", f"{root}/{RETIRE}", self.retire),
             Command("POST", f"{root}/{REVOKE}", self.revoke),
             Command("POST", f"{root}/{EVALUATION}", self.evaluation),
@@ -190,6 +192,17 @@ class Handlers:
         await self._control.answer(self._driver.stop_run, "stopped by the operator")
         return Result(202)
 
+    async def sites(self, call: Call) -> Result:
+        """`atoll up` is starting the sites in the body. That continues a suspended run."""
+        try:
+            listed = msgspec.json.decode(await call.body(SMALL_BYTES), type=ev.Listed)
+        except msgspec.DecodeError as error:
+            raise Refusal(400, "malformed", f"can't read the list of sites: {error}") from error
+        if not all(map(is_name, listed.sites)):
+            raise Refusal(400, "malformed", "the list of sites has an invalid name")
+        await self._control.answer(self._driver.list_sites, listed)
+        return Result(202)
+
     async def retire(self, call: Call) -> Result:
         """Stop expecting the site `?learner=` to come back. That is durable once the status no
         longer lists it.
@@ -236,9 +249,13 @@ class Handlers:
         return Result(202)
 
     async def done(self, call: Call) -> Result:
-        """The command of `?site=` has finished. End the run if nobody else will train."""
-        self._history.finish(_trusted_site(call), None)
-        await self._control.answer(self._driver.open_run().tell, ev.Finished())
+        """The loop of `?site=` has ended by itself after `?steps=`. That may end the run."""
+        name, steps = _trusted_site(call), int(min(LARGEST, max(0, _number(call, "steps"))))
+        self._history.finish(name, None)
+        finished = ev.Finished(name, steps)
+        for effect in await self._control.answer(self._driver.open_run().tell, finished):
+            if isinstance(effect, fx.Refuse):
+                raise Refusal(503, effect.reason.code, effect.reason.sentence, retry_s=1)
         return Result(202)
 
     async def given_up(self, call: Call) -> Result:

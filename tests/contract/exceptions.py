@@ -1,0 +1,41 @@
+"""How large are the contract's exceptions? Prints the figures of docs/decisions/endings.md.
+
+PYTHONPATH=tests python -m contract.exceptions
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from contract.cases import NEVER_S, Case, Fault, Machine, draw
+from contract.play import JobWorld
+
+HERE = Machine(comes_s=0, is_queued=False, sample_s=0.1, batch_size=48, num_samples=48 * 240)
+TRAINER = Case(0, "trainer", (HERE, HERE), epochs=1)
+"""It takes about 600 s."""
+SLICED = replace(TRAINER, way="sliced")
+CASES = {
+    "a trainer": TRAINER,
+    "a trainer, no syncer for 100 s in the middle": replace(
+        TRAINER, faults=(Fault("syncer", 0, 250, 100),)
+    ),
+    "a trainer, no syncer for 300 s from just before the end": replace(
+        TRAINER, faults=(Fault("syncer", 0, 550, 300),)
+    ),
+    "slices, a link is cut for 100 s": replace(SLICED, faults=(Fault("cut", 0, 250, 100),)),
+    "slices, a link is cut for 200 s": replace(SLICED, faults=(Fault("cut", 0, 250, 200),)),
+    "slices, a site never comes": replace(SLICED, machines=(HERE, replace(HERE, comes_s=NEVER_S))),
+    "non-IID data at four sites, one of them slow": draw(864),
+}
+
+
+def main() -> None:
+    for name, case in CASES.items():
+        world = JobWorld(case, list("abcdefgh")[: 2 * case.M])
+        code = world.up()
+        merged, repeated = world.oracle.shares_of_config()
+        print(f"{name}: exit {code}, {merged:.0%} merged, {repeated:.0%} twice")
+
+
+if __name__ == "__main__":
+    main()

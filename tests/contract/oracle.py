@@ -1,0 +1,251 @@
+"""The contract of docs/contract.md, as checks. It never reads the syncer's counts.
+
+It knows the user's config, the samples of every step, which steps each merge has had, and how the
+sites have exited. The status is only read to see whether its numbers are true.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from atoll.core.outcomes import Crashed, Refused, RunEnded, SiteOutcome
+from atoll.node.endings import ExitReason
+from atoll.observe.status import Status
+from atoll.simulator.clock import Clock
+from contract.cases import (
+    LOOPS,
+    MAX_ALONE_S,
+    MAX_AWAY_S,
+    MAX_HELD_S,
+    OWN_DATA,
+    Case,
+    Fault,
+    H,
+    Machine,
+)
+
+Step = tuple[str, int, int]
+"""A site's name, its life, and the step in that life."""
+COMPLETE, ERROR, SUSPENDED, INCOMPLETE = 0, 2, 3, 4
+UNMERGED_STEPS = 12
+"""A site that dies has a round or two of steps that are only in some fragments."""
+RESERVE_STEPS = 8
+IDLE_SLACK_S = 600.0
+"""For polls, restarts, and merging the last work."""
+
+
+class Broken(Exception):
+    """A promise wasn't kept."""
+
+
+class Oracle:
+    def __init__(self, case: Case, machines: Sequence[Machine], clock: Clock) -> None:
+        self._case, self._machines, self._clock = case, machines, clock
+        self._steps: dict[Step, tuple[int, list[int], bool]] = {}
+        self._weights: Counter[Step] = Counter()
+        self._faults: list[Fault] = []
+        self._is_healed = False
+        self._useful_s = 0.0
+        self._num_loops = 0
+        self._began: set[int] = set()
+        self._leaders: set[int] = set()
+        """The sites whose first loop is still running or has ended, and knows the run's end."""
+        self._ended: set[int] = set()
+        self._has_begun_again = self._has_seen_end = False
+        self._stopped: list[str] = []
+        self.num_unleased = 0
+        """The samples that sites have drawn while they couldn't get a lease."""
+
+    # ------------------------------------------------------------ what happens
+
+    def struck(self, fault: Fault) -> None:
+        self._faults.append(fault)
+        self._useful_s = max(self._useful_s, self._clock.now_s)
+        if fault.kind in ("cut", "syncer"):  # max_alone_s is the limit for that
+            self._useful_s += min(fault.for_s, MAX_ALONE_S)
+        if fault.kind == "cut" and fault.for_s > MAX_AWAY_S and fault.site not in self._ended:
+            self._clock.after(MAX_AWAY_S, lambda: self._lose_leader(fault.site))
+
+    def healed(self) -> None:
+        self._is_healed, self._useful_s = True, self._clock.now_s
+
+    def loop_began(self, site: int) -> None:
+        case, now_s = self._case, self._clock.now_s
+        self._num_loops += 1
+        # A sliced loop that comes late skips batches, so its own length says nothing.
+        is_blind = case.way == "sliced" and not case.is_countable and now_s > MAX_AWAY_S
+        if site not in self._began and site < case.M and not (is_blind and self._began):
+            self._leaders.add(site)
+        self._began.add(site)
+        self._useful_s = max(self._useful_s, self._clock.now_s)
+
+    def loop_lost(self, site: int) -> None:
+        """A site's loop has stopped, perhaps before its end."""
+        if site not in self._ended:
+            self._lose_leader(site)
+
+    def _lose_leader(self, site: int) -> None:
+        """The run won't hear where this site's first loop ends."""
+        if site in self._leaders:
+            self._leaders.remove(site)
+            self._has_begun_again |= not self._leaders
+
+    def loop_ended(self, site: int) -> None:
+        self._ended.add(site)
+
+    def showed_life(self) -> None:
+        self._useful_s = max(self._useful_s, self._clock.now_s)
+
+    def trained(self, site: int, step: Step, samples: list[int], is_cut_off: bool) -> None:
+        self._steps[step] = self._machines[site].dataset, samples, is_cut_off
+
+    def merged(self, step: Step, weight: float) -> None:
+        self._weights[step] += weight  # type: ignore[assignment]
+        if weight:
+            self.showed_life()
+
+    def process_exited(self, site: int, outcome: SiteOutcome | None) -> None:
+        self.loop_lost(site)
+        self._has_seen_end |= isinstance(outcome, RunEnded)
+        is_hung = isinstance(outcome, Crashed) and outcome.is_hung
+        if isinstance(outcome, Refused) or is_hung:
+            self._stopped.append(str(outcome))
+
+    def site_exited(self, site: int, reason: ExitReason) -> None:
+        self.loop_lost(site)
+        if reason.is_sent_home and reason.code != ERROR:
+            raise Broken(f"a site that is sent home exits with {reason.code}, and may be restarted")
+
+    def _has(self, *kinds: str, longer_than_s: float = 0.0) -> bool:
+        return any(each.kind in kinds and each.for_s >= longer_than_s for each in self._faults)
+
+    # ------------------------------------------------------------ what is in the model
+
+    def _due(self) -> dict[int, float]:
+        """The samples that one machine would train, by dataset. -1 stands for any."""
+        case = self._case
+        sizes = {each.dataset: float(case.epochs * each.num_samples) for each in case.machines}
+        if case.way == "non_iid" and case.counts_steps:
+            return {dataset: size / case.M for dataset, size in sizes.items()}
+        return sizes if case.way in OWN_DATA and not case.counts_steps else {-1: sizes[0]}
+
+    def _in_model(self) -> tuple[dict[int, float], float, float]:
+        """The merged samples by dataset, those beyond the config's epochs, and those trained while
+        the site couldn't hear the run.
+        """
+        due, amounts, unheard = self._due(), defaultdict[int, float](float), 0.0
+        times = defaultdict[tuple[int, int], float](float)
+        for step, weight in self._weights.items():
+            dataset, samples, is_cut_off = self._steps[step]
+            amounts[dataset if dataset in due else -1] += weight * len(samples)
+            unheard += is_cut_off * weight * len(samples)
+            for sample in samples:
+                times[dataset, sample] += weight
+        epochs = 1 if self._case.way == "stream" else self._case.epochs
+        return amounts, sum(max(0.0, count - epochs) for count in times.values()), unheard
+
+    def shares_of_config(self) -> tuple[float, float]:
+        """The merged samples, and those among them that are repeats."""
+        (amounts, repeated, _), due = self._in_model(), sum(self._due().values())
+        return sum(amounts.values()) / due, repeated / due
+
+    # ------------------------------------------------------------ the promises
+
+    def check_idle(self, is_any_site_running: bool) -> None:
+        """Promise 6."""
+        if not is_any_site_running:
+            self._useful_s = max(self._useful_s, self._clock.now_s)
+        if self._clock.now_s > self._useful_s + MAX_HELD_S + IDLE_SLACK_S:
+            raise Broken("6: sites idle on")
+
+    def judge(self, code: int, status: Status) -> None:
+        """`atoll up` has exited."""
+        case = self._case
+        if case.bug in ("ignores_sampler", "cannot_be_divided"):
+            if code != ERROR:
+                raise Broken(f"a faulty script isn't stopped: exit {code}")
+            return
+        if case.bug and not self._is_healed and code != SUSPENDED:
+            raise Broken(f"a script that {case.bug} ends with exit {code}")
+        has_hung = case.bug == "hangs" or self._has("pause", longer_than_s=MAX_HELD_S / 2)
+        if self._stopped and not has_hung:
+            raise Broken(f"4: a healthy site is stopped: {self._stopped[0]}")
+        amounts, repeated, unheard = self._in_model()
+        self._check_ending(code, amounts)
+        self._check_numbers(status, amounts)
+        self._check_excess(amounts, repeated, unheard)
+
+    def _check_ending(self, code: int, amounts: dict[int, float]) -> None:
+        case, step = self._case, 48
+        if code == COMPLETE:
+            for dataset, due in self._due().items():
+                if case.stops_at and self._ended:  # a trainer's other sites may not have come
+                    due *= case.stops_at * (case.way in LOOPS)
+                if amounts[dataset] + case.M * step < 0.95 * due:
+                    raise Broken(
+                        f"1: exit 0 with {amounts[dataset] / due:.0%} of dataset {dataset}"
+                    )
+        elif code == SUSPENDED:
+            if self._has_seen_end:
+                raise Broken("a script's last lines have run, although the run is suspended")
+            if self._is_healed:
+                raise Broken("5: repeating the command doesn't complete the run")
+            if not self._may_be_suspended():
+                raise Broken("4: suspended, although every site has come in time")
+        elif code == INCOMPLETE:
+            # Slices that a loop has trained, and then lost, stay missed.
+            may_miss = case.way == "sliced" and self._has("cut", "syncer", longer_than_s=25.0)
+            if not (self._has("down") or may_miss):
+                raise Broken("4: incomplete, although nobody has stopped it")
+        else:
+            raise Broken(f"exit {code}")
+
+    def _may_be_suspended(self) -> bool:
+        case = self._case
+        is_very_late = any(each.comes_s > MAX_HELD_S for each in case.machines)
+        is_gone = self._has("lose", "replace") or self._has(
+            "preempt", longer_than_s=0.9 * MAX_HELD_S
+        )
+        has_hung = self._has("pause", longer_than_s=MAX_HELD_S / 2)
+        was_alone = self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
+        has_lost_loop = case.way in LOOPS and self._has("cut", "syncer", longer_than_s=25.0)
+        return bool(case.bug) or is_very_late or is_gone or has_hung or was_alone or has_lost_loop
+
+    def _check_numbers(self, status: Status, amounts: dict[int, float]) -> None:
+        """Promise 7."""
+        case, due = self._case, self._due()
+        if not case.is_countable and (status["length"] != "unknown" or status["is_work_divided"]):
+            raise Broken("7: a length that can't be counted is shown as known")
+        if case.way == "rl_loop" and status["is_work_divided"]:
+            raise Broken("7: duplicate work is shown as a speed-up")
+        if status["length"] != "known" or case.way == "rl_loop" or status["outcome"] is None:
+            return
+        true = sum(amounts.values()) / sum(due.values())
+        useful = sum(min(amounts[dataset], due[dataset]) for dataset in due) / sum(due.values())
+        slack = 0.01 + self._first_samples() / sum(due.values())
+        is_grown = case.way == "non_iid" and true > 1
+        if status["share_trained"] > useful + slack and not is_grown:
+            raise Broken(f"7: {status['share_trained']:.0%} is shown, but {useful:.0%} is merged")
+        if status["share_trained"] < useful - slack and case.way != "non_iid":
+            raise Broken(f"7: only {status['share_trained']:.0%} is shown of {useful:.0%}")
+
+    def _first_samples(self) -> int:
+        """An unedited loop's first batches are drawn before it joins, or stay whole."""
+        return self._num_loops * (3 + 2) * 48 if self._case.way in LOOPS else 0
+
+    def _check_excess(self, amounts: dict[int, float], repeated: float, unheard: float) -> None:
+        """Promises 2 and 3."""
+        case, due = self._case, sum(self._due().values())
+        if case.way == "rl_loop" or (case.way in LOOPS and self._has_begun_again):
+            return
+        num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._is_healed * case.M
+        slack = self._first_samples() + unheard + 48 * (2 * case.M + num_lost * UNMERGED_STEPS)
+        is_late = any(each.comes_s > 5 for each in case.machines) or num_lost
+        lead = 48 * H * (case.M - 1) if case.way == "non_iid" else 0  # a round at each faster site
+        if sum(amounts.values()) > due + slack + lead and not (case.way == "non_iid" and is_late):
+            raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")
+        may_repeat = case.way in OWN_DATA  # a restart reshuffles, and shards have no leases
+        slack += self.num_unleased + 48 * RESERVE_STEPS * case.M
+        if repeated > slack and not may_repeat:
+            raise Broken(f"2: {repeated / due:.0%} of the samples are trained twice")

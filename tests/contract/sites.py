@@ -1,0 +1,418 @@
+"""A simulated site under `atoll up`: a script, its supervisor, and the node's watchdog.
+
+Everything that decides is the real code: the learner's core, the dealing, the check's checksums,
+the outcomes, `after_attempt`, `Restarts` and `Watchdog`. This only stands in for processes, clocks
+and the `DataLoader`. Samples are numbers.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import lru_cache
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any
+
+import torch
+from msgspec.structs import replace as changed
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.dealing import Epochs, Hand, Heard, Slicer
+from atoll.core.learner.state import OVER, TRAINING
+from atoll.core.order import EpochOrder
+from atoll.core.outcomes import (
+    Crashed,
+    PartDone,
+    Preempted,
+    RunEnded,
+    SentHome,
+    SiteOutcome,
+    outcome_of,
+    position_of,
+)
+from atoll.core.plans import Plan
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.received import Received
+from atoll.jobs.dealing import WHOLE_STEPS
+from atoll.jobs.inputs import Inputs
+from atoll.jobs.streams import MARGIN_STEPS, StreamSeat
+from atoll.learner.data import RESERVE_STEPS, SharedRows
+from atoll.learner.driver import Channel
+from atoll.node.endings import Attempt, ExitReason, after_attempt, after_failure
+from atoll.node.part import Part, PartPhase, PartState
+from atoll.node.restarts import Restarts
+from atoll.node.state import NodeState
+from atoll.node.watchdog import Watchdog, why_not_start
+from atoll.protocol import site
+from atoll.runs.sites import SiteTable
+from atoll.runs.watcher import Poll
+from atoll.simulator.learner_node import LearnerNode
+from atoll.simulator.network import Island
+from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine
+
+if TYPE_CHECKING:
+    from contract.play import JobWorld
+
+LOAD_S, POLL_S, FORWARD_S = 8.0, 45.0, 200.0
+BUG_STEP = 20
+
+
+class Shuffled:
+    """An `Order`, like that of a `DataLoader` with `shuffle=True`."""
+
+    def __init__(self, num_samples: int, batch_size: int, seed: str) -> None:
+        self._num_samples, self._batch_size, self._seed = num_samples, batch_size, seed
+
+    def between(self, turn: int, first: int, stop: float) -> Iterator[list[int]]:
+        order, size = _permutation(self._num_samples, f"{self._seed}/{turn}"), self._batch_size
+        for start in range(first * size, int(min(stop * size, len(order))), size):
+            yield order[start : start + size]
+
+
+@lru_cache(256)
+def _permutation(size: int, seed: str) -> list[int]:
+    generator = torch.Generator().manual_seed(random.Random(seed).getrandbits(32))
+    return torch.randperm(size, generator=generator).tolist()
+
+
+class Loader:
+    """One process's batches, put together as in `jobs/dealing.py` and `jobs/site.py`."""
+
+    def __init__(self, case: Case, machine: Machine, plan: Plan, heard: Heard, life: int) -> None:
+        job, assignment, run = plan.job, plan.assignment, heard()
+        size, length = job.data.batch_size or machine.batch_size, machine.num_samples
+        self._plan, self._heard, self._is_loop = plan, heard, case.way in LOOPS
+        self._num_prefetched = machine.num_prefetched
+        self._channel, self.rows, self.seat = Channel(progress=run), None, None
+        self.inputs, self.slicer = Inputs("key", 1), Slicer(job, heard)
+        has_own_data = case.data in ("own", "non-iid")
+        self._epochs = Epochs(job, assignment, heard, case.has_steps_option or has_own_data, 0.0)
+        if assignment.reading == "leased" and run.lease_items:
+            self.rows = SharedRows(self._channel, EpochOrder(length, 0), EpochOrder(length, life))
+            num_batches = 1 + machine.num_prefetched + RESERVE_STEPS * assignment.accumulation
+            self.rows.reserve(size * num_batches)
+        self._hand = Hand(
+            common=Shuffled(length, size, "run"),
+            own=Shuffled(length, size, f"life {life}"),
+            num_batches=length // size,
+            batch_rows=size,
+            start=0 if has_own_data else run.seat * (length // size) // case.M % (length // size),
+            leases=self.rows,
+        )
+        scripts = Shuffled(length, size, "the script's seed")
+        self._queue: deque[list[int]] = deque()
+        if self._is_loop:  # it has drawn these before it joined, and the first update is left out
+            self._queue.extend(scripts.between(0, 1, 1 + machine.num_prefetched))
+            self.slicer.num_whole_steps = WHOLE_STEPS
+            self.inputs.prefetched_steps = 2 + machine.num_prefetched
+        self.slicer.num_prefetched = machine.num_prefetched
+        self._batches = self._dealt(first=len(self._queue) + self._is_loop)
+        if case.bug == "ignores_sampler":
+            own = (batch for turn in count() for batch in scripts.between(turn, 0, length))
+            self._batches = (batch for _, batch in zip(self._batches, own, strict=False))
+        if case.way == "stream":
+            num_ahead = machine.num_prefetched + MARGIN_STEPS * assignment.accumulation
+            margin = num_ahead * size * (case.M + len(run.added_at))
+            self.seat = StreamSeat(run, case.M, run.stream_row, margin)
+            samples = self.seat.rows_of(range(10**12))
+            self._batches = iter(lambda: list(islice(samples, size)), [])
+
+    def _dealt(self, first: int) -> Iterator[Any]:
+        while True:
+            if self.rows is not None:
+                yield from self._hand.leased_epoch(first, self._epochs)
+            elif self._plan.assignment.reading == "sliced":
+                yield from self.slicer.epoch(self._hand, first)
+            else:
+                yield from self._hand.own_pass(first)
+            first = 0
+
+    def step(self) -> list[int]:
+        """The samples of the next optimizer step."""
+        run = self._channel.progress = self._heard()
+        samples = []
+        for _ in range(self._plan.assignment.accumulation):
+            while len(self._queue) <= self._num_prefetched:
+                self._queue.append(next(self._batches))
+            batch = self._queue.popleft()
+            self.inputs.see(torch.tensor(batch))
+            self._epochs.begin_batch()
+            samples += batch
+        self.inputs.end_step(str(self.seat.start if self.seat else self._hand.turn))
+        self.slicer.stepped()
+        self._epochs.stepped(run.done)
+        if self.seat is not None:
+            self.seat.stepped(run)
+        return samples
+
+    @property
+    def received(self) -> Received:
+        row = self.seat.row if self.seat else 0
+        return self.inputs.received._replace(stream_row=row, sliced=self.slicer.progress)
+
+
+class Site(LearnerNode):
+    """`launch` is what an engine does. `state` is what it would tell `atoll up`."""
+
+    world: JobWorld
+
+    def __init__(self, world: JobWorld, island: Island) -> None:
+        super().__init__(world, island)
+        self.number = world.names.index(self.name)
+        # Nothing may depend on a name, so that a seed can be played again with other names.
+        self.dice, self.step_dice = (random.Random(f"{use} {self.number}") for use in "ab")
+        self.machine = world.machines[self.number]
+        self.plan = world.case.plan_of(self.machine)
+        self.part = Part("r", SiteTable(name=self.name, on="here"), max_alone_s=MAX_ALONE_S)
+        self.phase: PartPhase = "stopped"
+        self.node = NodeState()
+        self.loader: Loader | None = None
+        self.is_lost = False
+        self._stamp, self._launches = "", 0
+        self._attempt, self._joined_s = Attempt(), 0.0
+        self._restarts = Restarts(may_move=False)
+        self._last_poll, self._silent_since_s = Poll({}), FOR_EVER_S
+
+    @property
+    def state(self) -> PartState:
+        return PartState(self.phase, self._stamp, node=self.node)
+
+    # ------------------------------------------------------------ the node
+
+    def launch(self, comes_s: float) -> None:
+        """Its machine is ready at `comes_s`."""
+        self.kill()
+        self._launches += 1
+        self._stamp, self.node, self._restarts = self.part.stamp, NodeState(), Restarts(False)
+        self._last_poll, self._silent_since_s = Poll({}), FOR_EVER_S
+        self.phase = "waiting"
+        wait_s = max(0.0, comes_s - self.world.clock.now_s)
+        queued_s = wait_s if self.machine.is_queued else 0.0
+        self._later(queued_s, lambda: self._reach_run(load_s=wait_s - queued_s))
+
+    def lose(self) -> None:
+        self.kill()
+        self._launches += 1
+        self.phase, self.is_lost = "stopped", True
+        self.world.oracle.loop_lost(self.number)
+
+    def _later(self, delay_s: float, action: Any) -> None:
+        launches = self._launches
+        self.world.clock.after(delay_s, lambda: action() if self._launches == launches else None)
+
+    def _poll(self) -> Poll:
+        now_s = self.world.clock.now_s
+        if self._reaches_the_syncer:
+            self._last_poll, self._silent_since_s = Poll(self.world.status()), FOR_EVER_S
+            return self._last_poll
+        self._silent_since_s = min(self._silent_since_s, now_s)
+        return Poll(self._last_poll.status, "no answer", now_s - self._silent_since_s)
+
+    def _reach_run(self, load_s: float) -> None:
+        self.phase, poll = "running", self._poll()
+        if not poll.answers:
+            self._later(POLL_S, lambda: self._reach_run(max(0.0, load_s - POLL_S)))
+        elif reason := why_not_start(self.part, poll):
+            self._exit(reason)
+        else:
+            self._watch(Watchdog(self.part, self.world.clock.now_s))
+            self._start_command(load_s)
+
+    def _watch(self, watchdog: Watchdog) -> None:
+        if reason := watchdog.tick(self._poll(), self.node, self.world.clock.now_s):
+            self._exit(reason)
+        else:
+            self._later(POLL_S, lambda: self._watch(watchdog))
+
+    def _exit(self, reason: ExitReason) -> None:
+        self.kill()
+        self._launches += 1
+        self.node = changed(self.node, is_sent_home=reason.is_sent_home, has_learner=False)
+        self.phase = PartState.of_folder("", str(reason.code), "").phase
+        self.world.oracle.site_exited(self.number, reason)
+        if reason.code == site.MISTAKE and not reason.is_sent_home and self._reaches_the_syncer:
+            self.world.syncer.tell(ev.GaveUp(self.name))
+
+    # ------------------------------------------------------------ the supervisor
+
+    def _start_command(self, load_s: float) -> None:
+        self.node, self._attempt, self.loader = (
+            changed(self.node, stage="starting"),
+            Attempt(),
+            None,
+        )
+        self._later(load_s, self._join)
+
+    def _join(self) -> None:
+        self._tell("joining")
+        self.start()
+
+    def _tell(self, kind: site.Kind, text: str = "") -> None:
+        self._attempt.events.append(site.SiteEvent(kind, 1, text))
+
+    def _report(self, outcome: SiteOutcome) -> None:
+        self._tell("outcome", site.text_of(outcome))
+
+    def _process_exits(self, status: int) -> None:
+        attempt, now_s = self._attempt, self.world.clock.now_s
+        self.kill()
+        attempt.status, attempt.worked_s = status, attempt.has("joined") * (now_s - self._joined_s)
+        self.node = changed(self.node, has_learner=False, finished_steps=attempt.finished_steps)
+        self.world.oracle.process_exited(self.number, attempt.outcome)
+        if attempt.finished_steps is not None and self._reaches_the_syncer:
+            self.world.syncer.tell(ev.Finished(self.name, attempt.finished_steps))
+        end = after_attempt(attempt)
+        reason = end if isinstance(end, ExitReason) else after_failure(self._restarts, end, now_s)
+        if reason is not None:
+            self._exit(reason)
+            return
+        assert not isinstance(end, ExitReason)
+        num_crashes = self.node.num_crashes + end.has_crashed
+        self.node = changed(self.node, stage="restarting", why=end.why, num_crashes=num_crashes)
+        self._later(self._restarts.pause_s, lambda: self._start_command(LOAD_S))
+
+    # ------------------------------------------------------------ the script
+
+    @property
+    def is_training(self) -> bool:
+        return self.alive and self.core.state.phase == TRAINING
+
+    def sigkill(self) -> None:
+        if self.is_training:
+            self._process_exits(-9)
+
+    def fail(self, is_caught: bool = False) -> None:
+        """An exception in the loop. If the script catches it, Atoll only sees the process exit."""
+        if self.is_training:
+            run_step = round(self.core.state.run.done * self.core.state.run.budget)
+            position = position_of(self.plan, self.step, run_step)
+            self._report(
+                PartDone(self.step, False, True, position) if is_caught else Crashed(position)
+            )
+            self._leave_with(1, limit_s=25.0 * is_caught, is_done=is_caught)
+
+    def preempt(self, for_s: float) -> None:
+        if self.is_training:
+            self._report(Preempted())
+            self._attempt.is_stopped, self._back_s = True, self.world.clock.now_s + for_s
+            self._leave_with(site.TOLD_TO_STOP, limit_s=25.0, is_done=False)
+
+    def _leave_with(self, status: int, limit_s: float, is_done: bool) -> None:
+        self._status = status
+        self.tell(ev.LeaveAsked("the loop is over", limit_s, is_done))
+
+    def evaluate_for(self, for_s: float, shows_life: bool) -> None:
+        if not self.is_training or self.has_stopped or self.core.state.busy:
+            return
+        self.evaluate(for_s)
+        for number in range(int(for_s / FORWARD_S) if shows_life else 0):
+            self._after((1 + number) * FORWARD_S, self._forward_pass)
+
+    def _forward_pass(self) -> None:
+        if self.is_training:
+            self.world.oracle.showed_life()
+            self.tell(ev.SignOfLife())
+
+    def _reset_process(self) -> None:
+        super()._reset_process()
+        self.stalled_until_s, self._status, self._num_samples = 0.0, 0, 0
+
+    def _carry_out(self, effect: fx.Effect) -> None:
+        if isinstance(effect, fx.Joined):
+            self._tell("joined")
+            self._joined_s = self.world.clock.now_s
+            self.node = changed(self.node, stage="running", has_learner=True)
+            case, life = self.world.case, self.core.state.incarnation
+            self.loader = Loader(case, self.machine, self.plan, lambda: self.core.state.run, life)
+            self._num_samples = self.plan.assignment.step_size or self.machine.batch_size
+            self.world.oracle.loop_began(self.number)
+            self._after(0.0, self._boundary)
+        super()._carry_out(effect)
+        if isinstance(effect, fx.Over):
+            self._after(1.0, lambda: self._after_leaving(effect))
+
+    def _after_leaving(self, over: fx.Over) -> None:
+        self._tell("left")
+        self.node = changed(self.node, has_learner=False)
+        if outcome := outcome_of(over.reason, over.failed):
+            self._report(outcome)
+        outcome, is_stopped = self._attempt.outcome, self._attempt.is_stopped
+        if isinstance(outcome, PartDone) and outcome.is_certain and self.world.case.way in LOOPS:
+            self._await_end()
+            return
+        self._process_exits(site.MISTAKE if over.failed else self._status)
+        if is_stopped and self.phase == "stopped":  # its scheduler queues it again
+            self.launch(max(self._back_s, self.world.clock.now_s + LOAD_S))
+
+    def _await_end(self) -> None:
+        poll = self._poll()
+        phase = poll.status.get("phase") if poll.answers else None
+        if phase in (ENDED, SUSPENDED):
+            self._report(RunEnded() if phase == ENDED else SentHome(poll.status["why"]))
+            self._process_exits(0 if phase == ENDED else site.MISTAKE)
+            return
+        if poll.answers and self.name not in poll.status["finished"]:
+            self.world.syncer.tell(ev.Finished(self.name, self.step))
+        self._after(POLL_S, self._await_end)
+
+    def _step_s(self) -> float:
+        jitter = 1 + self.island.step_jitter * (2 * self.step_dice.random() - 1)
+        return self._num_samples * self.machine.sample_s * jitter
+
+    def _time_step(self) -> None:
+        self.island = replace(self.island, step_s=self._num_samples * self.machine.sample_s)
+        super()._time_step()
+
+    def _leases_held(self) -> tuple[int, int]:
+        rows = self.loader.rows if self.loader else None
+        return (rows.reader.lease, rows.num_ahead) if rows else (0, 0)
+
+    def _train(self) -> int:
+        assert self.loader is not None
+        state, rows = self.core.state, self.loader.rows
+        repeats = rows.repeats if rows else 0
+        samples = self.loader.step()
+        self._num_samples = len(samples)
+        step = (self.name, state.incarnation, self.step + 1 - state.steps_before)
+        self.world.oracle.trained(self.number, step, samples, is_cut_off=not self.connection)
+        self.world.oracle.num_unleased += (rows.repeats if rows else 0) - repeats
+        return len(samples)
+
+    def _use_data(self) -> None:
+        """After each step: see whether the script goes on."""
+        case = self.world.case
+        if self.step == 1:
+            self._tell("stepped")
+            self.node = changed(self.node, has_stepped=True)
+        if self.step == 10:
+            self._tell("trained")
+        is_loop = case.way in LOOPS
+        has_ended = self.step + 1 == case.loop_steps(self.machine) if is_loop else False
+        if not is_loop and case.stops_at:
+            has_ended = self.core.state.run.share_done >= case.stops_at
+        if self.world.bug == "always_crashes" and self.step == (BUG_STEP if is_loop else 3):
+            self._after(0.0, self.fail)
+        elif self.world.bug == "hangs" and self.step == BUG_STEP:
+            self.stall(FOR_EVER_S)
+        elif has_ended:
+            self._after(0.0, self._end_loop)
+
+    def _schedule_step(self) -> None:
+        if self.stalled_until_s < FOR_EVER_S:
+            self._after(
+                max(self._step_s(), self.stalled_until_s - self.world.clock.now_s), self._loop
+            )
+
+    def _end_loop(self) -> None:
+        state, case = self.core.state, self.world.case
+        if state.phase == OVER or not self.is_training:
+            return
+        if self.has_stopped:  # `step` only returns when the run has more for it to do
+            self._after(1.0, self._end_loop)
+            return
+        self.world.oracle.loop_ended(self.number)
+        self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))
+        self._leave_with(0, 25.0 + 2 * state.run.sync_interval * self.step_s, is_done=True)
