@@ -194,7 +194,11 @@ def draw(seed: int) -> Case:
         return _with_bug(case, dice)
     num_faults = dice.choice([0, 1, 1, 2, 3])
     faults = [_fault(dice, M, alone_s / M) for _ in range(num_faults)]
-    return replace(case, faults=tuple(sorted(faults, key=lambda fault: fault.at_s)))
+    if is_loop and not case.stops_at and dice.random() < 0.08:
+        number = dice.randrange(M)
+        machines[number] = replace(machines[number], quits_at=dice.choice([0.3, 0.7]))
+    faults.sort(key=lambda fault: fault.at_s)
+    return replace(case, machines=tuple(machines), faults=tuple(faults))
 
 
 def _late_s(dice: random.Random) -> float:

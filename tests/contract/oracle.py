@@ -28,6 +28,7 @@ from contract.cases import (
 Step = tuple[str, int, int]
 """A site's name, its life, and the step in that life."""
 COMPLETE, ERROR, SUSPENDED, INCOMPLETE = 0, 2, 3, 4
+CRASHES = ("kill", "error", "caught_error")
 UNMERGED_STEPS = 12
 """A site that dies has a round or two of steps that are only in some fragments."""
 RESERVE_STEPS = 8
@@ -52,6 +53,8 @@ class Oracle:
         self._leaders: set[int] = set()
         """The sites whose first loop is still running or has ended, and knows the run's end."""
         self._ended: set[int] = set()
+        self._ends: set[float] = set()
+        """The shares of the config at which scripts have ended by themselves."""
         self._has_begun_again = self._has_seen_end = False
         self._stopped: list[str] = []
         self.num_unleased = 0
@@ -73,8 +76,12 @@ class Oracle:
     def loop_began(self, site: int) -> None:
         case, now_s = self._case, self._clock.now_s
         self._num_loops += 1
-        # A sliced loop that comes late skips batches, so its own length says nothing.
-        is_blind = case.way == "sliced" and not case.is_countable and now_s > MAX_AWAY_S
+        # A sliced loop that is late, or has smaller batches, skips some. So its end says nothing.
+        is_smaller = any(
+            each.batch_size > self._machines[site].batch_size for each in case.machines
+        )
+        skips = case.way == "sliced" and (now_s > MAX_AWAY_S or is_smaller)
+        is_blind = skips and not case.is_countable
         if site not in self._began and site < case.M and not (is_blind and self._began):
             self._leaders.add(site)
         self._began.add(site)
@@ -91,8 +98,9 @@ class Oracle:
             self._leaders.remove(site)
             self._has_begun_again |= not self._leaders
 
-    def loop_ended(self, site: int) -> None:
+    def loop_ended(self, site: int, share: float) -> None:
         self._ended.add(site)
+        self._ends.add(share)
 
     def showed_life(self) -> None:
         self._useful_s = max(self._useful_s, self._clock.now_s)
@@ -180,12 +188,9 @@ class Oracle:
         case, step = self._case, 48
         if code == COMPLETE:
             for dataset, due in self._due().items():
-                if case.stops_at and self._ended:  # a trainer's other sites may not have come
-                    due *= case.stops_at * (case.way in LOOPS)
-                if amounts[dataset] + case.M * step < 0.95 * due:
-                    raise Broken(
-                        f"1: exit 0 with {amounts[dataset] / due:.0%} of dataset {dataset}"
-                    )
+                if amounts[dataset] + case.M * step < 0.95 * due * self._share_wanted():
+                    share = amounts[dataset] / due
+                    raise Broken(f"1: exit 0 with {share:.0%} of dataset {dataset}")
         elif code == SUSPENDED:
             if self._has_seen_end:
                 raise Broken("a script's last lines have run, although the run is suspended")
@@ -195,11 +200,18 @@ class Oracle:
                 raise Broken("4: suspended, although every site has come in time")
         elif code == INCOMPLETE:
             # Slices that a loop has trained, and then lost, stay missed.
-            may_miss = case.way == "sliced" and self._has("cut", "syncer", longer_than_s=25.0)
+            may_miss = case.way == "sliced" and self._has_lost_work_in_outage()
             if not (self._has("down") or may_miss):
                 raise Broken("4: incomplete, although nobody has stopped it")
         else:
             raise Broken(f"exit {code}")
+
+    def _share_wanted(self) -> float:
+        """Less than the config if scripts have stopped early."""
+        case = self._case
+        if case.way not in LOOPS:  # a trainer's other sites may not even have come
+            return 0.0 if self._ends else 1.0
+        return 1.0 if case.is_countable and 1.0 in self._ends else min(self._ends, default=1.0)
 
     def _may_be_suspended(self) -> bool:
         case = self._case
@@ -209,8 +221,15 @@ class Oracle:
         )
         has_hung = self._has("pause", longer_than_s=MAX_HELD_S / 2)
         was_alone = self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
-        has_lost_loop = case.way in LOOPS and self._has("cut", "syncer", longer_than_s=25.0)
-        return bool(case.bug) or is_very_late or is_gone or has_hung or was_alone or has_lost_loop
+        has_lost_loop = case.way in LOOPS and self._has_lost_work_in_outage()
+        crashes = Counter(each.site for each in self._faults if each.kind in CRASHES)
+        has_quit = any(each.quits_at for each in case.machines)
+        is_faulty = bool(case.bug) or has_quit or max(crashes.values(), default=0) >= 3
+        return any((is_faulty, is_very_late, is_gone, has_hung, was_alone, has_lost_loop))
+
+    def _has_lost_work_in_outage(self) -> bool:
+        steps = self._steps.items()
+        return any(is_cut_off and self._weights[step] < 1 for step, (_, _, is_cut_off) in steps)
 
     def _check_numbers(self, status: Status, amounts: dict[int, float]) -> None:
         """Promise 7."""

@@ -166,12 +166,15 @@ class JobWorld(World):
 
     def _start_sites(self, core: LaunchCore) -> None:
         has_own_data = len({self.sites[name].plan.job.data.source for name in self.listed}) > 1
+        due = core.due()
+        for action in core.before_restart(due):
+            self._carry_out(action)
         self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
         for name in sorted({*self.names} - {*self.listed}):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))
         core.status = self.status()
-        for part in core.due():
+        for part in due:
             site = self.sites[part.name]
             site.is_lost = False
             site.launch(

@@ -377,7 +377,8 @@ class Site(LearnerNode):
         samples = self.loader.step()
         self._num_samples = len(samples)
         step = (self.name, state.incarnation, self.step + 1 - state.steps_before)
-        self.world.oracle.trained(self.number, step, samples, is_cut_off=not self.connection)
+        is_cut_off = not (self.connection and self._reaches_the_syncer)
+        self.world.oracle.trained(self.number, step, samples, is_cut_off)
         self.world.oracle.num_unleased += (rows.repeats if rows else 0) - repeats
         return len(samples)
 
@@ -413,6 +414,6 @@ class Site(LearnerNode):
         if self.has_stopped:  # `step` only returns when the run has more for it to do
             self._after(1.0, self._end_loop)
             return
-        self.world.oracle.loop_ended(self.number)
+        self.world.oracle.loop_ended(self.number, self.machine.quits_at or case.stops_at or 1.0)
         self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))
         self._leave_with(0, 25.0 + 2 * state.run.sync_interval * self.step_s, is_done=True)

@@ -47,12 +47,13 @@ class Send:
 @dataclass(frozen=True, slots=True)
 class Credit:
     """What a merge adds to a seat's count (`syncer/ledger.py`), in the unit of the run's length.
-    `position` is how far the merged steps of a sliced loop reach.
+    The other fields say how far the merged steps of a sliced loop reach, see `Sliced`.
     """
 
     seat: int
     work: float
     position: int = 0
+    whole_steps: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

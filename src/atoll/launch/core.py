@@ -172,11 +172,17 @@ class LaunchCore:
         if state.stamp != part.stamp or self.continues:
             return False
         if state.phase == "over" and not part.is_syncer:
-            # A new syncer may have a larger budget. And if no site is left, a site that has
-            # finished its own part may have to train that of another.
-            is_needed = not (self.has_ended or any(site.is_active for site in self.sites.values()))
-            return self._is_current(self.parts[SYNCER]) and not is_needed
+            # A new syncer may have a larger budget. And if the run is stuck, a site that has
+            # finished may have to make up for lost work.
+            is_going = any(site.is_active for site in self.sites.values()) and not self.is_suspended
+            return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_going)
         return state.is_active or state.phase == "over"
+
+    def before_restart(self, sites: Collection[Part]) -> list[ToPart]:
+        """What the syncer has to hear before these sites start again, and forget it."""
+        same = [part.name for part in sites if self.state_of(part.name).stamp == part.stamp]
+        unheard = [] if self.continues else filter(self._is_end_unheard, same)
+        return [ToPart("finish", name) for name in unheard]
 
     def await_sites(self, now_s: float) -> None:
         """The sites have been started."""
@@ -216,7 +222,7 @@ class LaunchCore:
             return [Fail("", f"the run is stopped: {under_up(self.status['stopped_why'])}")]
         if self.stage == "sites":
             return [*actions, *self._await_sites(seen.now_s, answered)]
-        return [*actions, *self._follow(seen.now_s, before, answered)]
+        return [*actions, *self._follow(seen, before, answered)]
 
     # ------------------------------------------------------------ what was seen
 
@@ -345,7 +351,7 @@ class LaunchCore:
             yield ToPart("show_start", name)
 
     def _follow(
-        self, now_s: float, before: Mapping[str, PartState], answered: Collection[str]
+        self, seen: Answers, before: Mapping[str, PartState], answered: Collection[str]
     ) -> Iterator[Action]:
         syncer, is_at_rest = self.state_of(SYNCER), self.has_ended or self.is_suspended
         if syncer.phase == "failed" and not self.is_suspended:
@@ -369,11 +375,10 @@ class LaunchCore:
             and not (self.is_suspended and state.phase == "waiting")
             for name, state in self.sites.items()
         )
-        if (
-            is_idle and self._idle_since_s < math.inf
-        ):  # the status is newer than the last site's end
-            yield from self._end(now_s)
-        self._idle_since_s = min(self._idle_since_s, now_s) if is_idle else math.inf
+        # Only the next status is newer than the last site's end.
+        if is_idle and self._idle_since_s < math.inf and not self._may_end_soon(seen):
+            yield from self._end()
+        self._idle_since_s = min(self._idle_since_s, seen.now_s) if is_idle else math.inf
 
     def _tend_site(self, name: str, was_active: bool, is_fresh: bool) -> Iterator[Action]:
         """Show what has happened to a site, and stop it if it is no longer needed."""
@@ -381,13 +386,11 @@ class LaunchCore:
         is_sent_home = state.node.is_sent_home and self.status.get("phase") != TRAINING
         if was_active and state.phase == "failed" and not is_sent_home:
             yield ToPart("show_failure", name)
-        # The syncer may have been away when the site tried to tell it, or its setup has failed.
-        if not (state.is_active or self.has_ended or self.is_suspended) and "epoch" in self.status:
-            if state.node.finished_steps is not None:
-                if name not in self.status.get("finished", (name,)):
-                    yield from self._once((name, self.status["epoch"]), ToPart("finish", name))
-            elif state.phase == "failed" and name not in self.status.get("given_up", (name,)):
-                yield from self._once((name, self.status["epoch"]), ToPart("give_up", name))
+        if self._is_end_unheard(name):
+            yield from self._once((name, self.status["epoch"]), ToPart("finish", name))
+        has_given_up = state.phase == "failed" and state.node.finished_steps is None
+        if has_given_up and self._lacks("given_up", name):  # its setup may have failed
+            yield from self._once((name, self.status["epoch"]), ToPart("give_up", name))
         if state.is_active:
             yield from self._latest_crash(name)
         # A node that is setting up may just be unable to report, as on SkyPilot. One whose state is
@@ -397,16 +400,32 @@ class LaunchCore:
             self.states[name] = NOT_THERE
             yield ToPart("stop", name)
 
-    def _end(self, now_s: float) -> Iterator[Action]:
-        """No site is left. Unless the syncer is about to end the run, it can be continued."""
+    def _is_end_unheard(self, name: str) -> bool:
+        """The syncer may have been away when the site tried to say that its loop has ended."""
+        state = self.state_of(name)
+        has_finished = not state.is_active and state.node.finished_steps is not None
+        return has_finished and self._lacks("finished", name)
+
+    def _lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
+        is_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
+        return is_going and name not in self.status.get(key, (name,))
+
+    def _may_end_soon(self, seen: Answers) -> bool:
+        """No site is left, but the syncer may be about to say how the run has ended."""
+        if self.has_ended or self.is_suspended or not self.state_of(SYNCER).is_active:
+            return False
+        phases = {state.phase for state in self.sites.values()}
+        have_all_said = phases <= {"over", "failed"}
+        idle_s = seen.now_s - self._idle_since_s
+        if seen.why_silent and "over" in phases and idle_s < START_S:  # it may be restarting
+            return True
+        if have_all_said and (idle_s < ANSWER_S or self.status.get("live")):
+            return True
+        return self.status.get("phase") == FINISHING
+
+    def _end(self) -> Iterator[Action]:
+        """No site is left. If the run hasn't ended, it can be continued."""
         run, sites = self.parts[SYNCER].run, self.sites
-        if not (self.has_ended or self.is_suspended) and self.state_of(SYNCER).is_active:
-            is_going = self.status.get("phase") == FINISHING or self.status.get("live")
-            have_all_said = all(state.phase in ("over", "failed") for state in sites.values())
-            if have_all_said and now_s < self._idle_since_s + ANSWER_S:
-                return
-            if is_going and (have_all_said or self.status["phase"] == FINISHING):
-                return
         self.stage = "over"
         self.outcome = outcome_in(self.status) if self.has_ended else "suspended"
         if not self.has_ended:

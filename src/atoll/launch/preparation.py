@@ -179,7 +179,7 @@ class Preparation:
         """Bring these parts to their places."""
         if due:
             yield f"copying and setting up: {_names(due)}"
-            self.prepared = due
+            self.prepared += due
             self._prepare_all(due, self._work)
         syncer = self._core.parts[SYNCER]
         if self._have_places_changed and syncer not in due:  # `down` may ask it for them

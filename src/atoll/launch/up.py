@@ -142,6 +142,10 @@ class Launch:
             if syncer in due:  # it would go on serving the model
                 self._engine(SYNCER).stop(SYNCER)
             return
+        # Only now do we know whether the run is suspended, and needs the sites that have finished.
+        if core.is_suspended and (finished := [part for part in core.due() if part not in due]):
+            yield from map(self._doing, preparation.prepare(finished))
+            due += finished
         yield from self._start_sites([part for part in due if part is not syncer])
         if not core.started:
             self.say("run", ALREADY_UP)
@@ -150,6 +154,8 @@ class Launch:
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
+        for action in self.core.before_restart(sites):
+            self._carry_out(action)
         self._list_sites(self._watcher, are_new=bool(sites))
         self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
         sites = self._preparation.connect(sites)

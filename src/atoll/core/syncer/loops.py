@@ -27,6 +27,7 @@ So loops of different lengths over different data are stopped too.
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
@@ -134,18 +135,27 @@ def due_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings, num
     if is_guess_right(state):
         num_parts = settings.M if kind == "marked" else 1
         return planned if kind == "own" else state.length.planned / num_parts
-    works = [end.work for end in ends_of(state)]
-    if kind in ("sliced", "duplicate"):  # one machine would have stopped at the first early end
-        return min(works, default=0.0)
+    ends = ends_of(state)
+    # One machine would have stopped at the first early end. And a restarted loop only ends later.
+    if kind != "own":
+        return min((end.work for end in ends), default=0.0)
     if seat.end is not None and seat.end.is_final:
         return seat.end.work
-    # A wrong guess is wrong by the same factor at every site, whatever the size of its data.
     scaled = [
-        other.end.work * (planned / _planned(state, other) if kind == "own" and planned else 1)
+        other.end.work * _ratio(state, seat, other)
         for other in state.seats.taken.values()
-        if other.end is not None and other.end.is_final and (_planned(state, other) or not planned)
+        if other.end is not None and other.end in ends
     ]
-    return max(scaled or works, default=0.0)
+    return max(scaled, default=0.0)
+
+
+def _ratio(state: SyncerState, seat: Seat, other: Seat) -> float:
+    """How many times as long one loop is as another, if each has its own data."""
+    if _planned(state, seat) and _planned(state, other):  # a wrong guess is as wrong at every site
+        return _planned(state, seat) / _planned(state, other)
+    # They may count steps or epochs, so assume whichever asks for more.
+    ours, theirs = (each.plan.job.data.num_rows for each in (seat, other))
+    return max(1.0, ours / theirs) if theirs else 1.0
 
 
 def _planned(state: SyncerState, seat: Seat) -> int:
@@ -160,12 +170,13 @@ def trained_in(state: SyncerState, number: int) -> float:
 
 
 def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> float:
-    """How much a seat still owes; infinite while that is unknown."""
+    """How much a seat still owes. While the end is unknown, that is up to a round beyond the whole
+    loops, because they may end at any step. Without those, it is infinite.
+    """
     kind = kind_of(state, run)
     if kind == "sliced":
         end = _last_position(state)
         if end == NEVER and (leaders := _whole(state)):
-            # Beyond a leader's position, the loop may be over. So don't run far ahead of them.
             end = _furthest(state, leaders) + settings.H * state.length.size_of(0)
         spans = slices.left_for(state, number, end)
         return math.fsum(length * part.size for length, part in spans)
@@ -173,11 +184,21 @@ def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, nu
         return 0.0
     due = due_of(state, settings, run, number)
     if not due or (state.loops.have_begun_again and not ends_of(state)):
-        return NEVER
+        due = NEVER if kind == "duplicate" else _round_ahead(state, settings, number)
     if kind == "duplicate":
         best = max(trained_in(state, other) for other in state.seats.taken)
         return 0.0 if best >= ENOUGH * due and ends_of(state) else max(0.0, due - best)
     return max(0.0, due - trained_in(state, number))
+
+
+def _round_ahead(state: SyncerState, settings: ProtocolSettings, number: int) -> float:
+    """The work of a seat whose loop is a round ahead of the furthest whole loop."""
+    seat, works = state.seats.taken.get(number, Seat()), []
+    for leader in _whole(state):
+        other, worth = _seat_of(state, leader), state.length.worth_of(leader.plan)
+        work = other.began_at + (leader.own_steps + settings.H) * worth
+        works.append(work * _ratio(state, seat, other))
+    return max(works, default=NEVER)
 
 
 def _last_position(state: SyncerState) -> float:
@@ -210,11 +231,12 @@ def _is_open(state: SyncerState, settings: ProtocolSettings, run: RunSettings, n
 
 
 def resting(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
-    """The sites whose seats owe nothing. A whole loop is never stopped."""
+    """The sites with nothing left to train in any seat. A whole loop is never stopped."""
     names = []
     for number, seat in sorted(state.seats.taken.items()):
-        if state.roster.present(seat.site):
-            is_done = not (seat.is_whole or left_in(state, settings, run, number))
+        if member := state.roster.present(seat.site):
+            has_work = seat.is_whole or left_in(state, settings, run, number)
+            is_done = not (has_work or _free_seats(state, settings, run, member))
         else:
             is_done = bool(seat.site) and not _is_open(state, settings, run, number)
         if is_done:
@@ -297,7 +319,7 @@ def _free_seats(
         theirs = seat.plan.job.data
         has_data = kind != "own" or (ours.is_comparable and ours.key == theirs.key)
         may_finish = seat.end is not None and not seat.end.is_final
-        if has_data and seat.site not in state.roster.members and not may_finish:
+        if has_data and not (state.roster.present(seat.site) or may_finish):
             found.append(number)
     return found
 
@@ -371,6 +393,12 @@ def note_report(state: SyncerState, run: RunSettings, member: Member) -> None:
         del member.reached[0]
 
 
+def recall(member: Member, step: int, credit: Credit) -> None:
+    """The same for a step that was merged before the syncer's restart. Reports aren't logged."""
+    if credit.position:
+        insort(member.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
+
+
 def credit_for(state: SyncerState, member: Member, merged: PseudoGradient) -> Credit:
     """What a pseudo-gradient's steps come to in a length of steps."""
     size, number = state.length.worth_of(member.plan), state.sites[member.name].seat
@@ -378,7 +406,7 @@ def credit_for(state: SyncerState, member: Member, merged: PseudoGradient) -> Cr
         return Credit(number, merged.steps * size * member.part.size)
     first, last = (_reached_at(member, merged.at_step - back) for back in (merged.steps, 0))
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
-    return Credit(last.seat, whole_steps * size, last.position)
+    return Credit(last.seat, whole_steps * size, last.position, last.whole_steps)
 
 
 def _reached_at(member: Member, step: int) -> Reached:
@@ -396,12 +424,15 @@ def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> Loo
     """The end of a site's loop, after so many steps of its process."""
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
     worth, planned = state.length.worth_of(state.sites[name].plan), _planned(state, seat)
-    # The update at which an unedited loop joins is left out, but its batch isn't.
-    own, slack = (steps + 1) * worth, (1 - ENOUGH) * planned + worth
-    is_early = not planned or min(abs(own - planned), abs(seat.began_at + own - planned)) > slack
-    work = seat.began_at + steps * worth
-    # A step may have more batches than Atoll knows. But a loop that has skipped some is too far.
-    position = max(round(work), slices.position_of(state, number) if seat.is_whole else 0)
+    own = (steps + 1) * worth  # an unedited loop's first update is left out, but its batch isn't
+    work, slack = seat.began_at + own, (1 - ENOUGH) * planned
+    # It may have resumed from its own checkpoint. Then half of the slack is kept for lost work.
+    has_resumed = -slack / 2 <= work - planned <= slack + worth
+    is_early = not (planned and (has_resumed or -slack <= own - planned <= slack + worth))
+    if seat.is_whole:  # a step may have more batches than Atoll knows
+        position = max(round(work), slices.position_of(state, number))
+    else:  # it may have skipped batches, or changed its seat
+        position = round(work) if is_early else planned
     return LoopEnd(work, position, is_early, is_confirmed)
 
 

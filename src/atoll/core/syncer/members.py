@@ -308,6 +308,8 @@ class Members:
             )
         if reason := state.why_stopped(name, said.process):
             return reason
+        if state.stopped_why and name in state.listed:  # it was still loading then
+            return Reason("stopped", state.stopped_why)
         is_member = present is not None and present.process == said.process
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
         if state.was_replaced(name, said.process) or (has_old_life and not is_member):

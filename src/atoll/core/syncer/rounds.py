@@ -714,6 +714,10 @@ class Rounds:
         if merge.version <= fragment.version:
             return
         self._apply(merge, event.digest)
+        for term in merge.terms:
+            member = self.state.roster.current(term.learner, term.pseudo_gradient.id.incarnation)
+            if member is not None and term.credit is not None:
+                loops.recall(member, term.pseudo_gradient.at_step, term.credit)
         if merge.is_rollback:
             self.state.rolled_back()
         if merge.version > 0:

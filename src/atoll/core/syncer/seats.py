@@ -88,8 +88,15 @@ class Seats:
 
     def vacate(self, name: str) -> None:
         """A site isn't expected in its seat any more."""
+        self.doubt_end_of(name)
         if seat := self.of(name):
             seat.site = ""
+
+    def doubt_end_of(self, name: str) -> None:
+        """A site's command hasn't succeeded, so an error may have ended its loop."""
+        seat = self.of(name)
+        if seat is not None and seat.end is not None and not seat.end.is_final:
+            seat.end = None
 
     def take_stream(self, seat: int, M: int, furthest_row: int) -> None:
         """A site with this seat reads a stream."""

@@ -359,7 +359,7 @@ class SyncerState:
     stopped: dict[str, Reason] = field(default_factory=dict)
     """Processes that were stopped for their data, in case they haven't heard that."""
     stopped_why: str = ""
-    """Why all sites were stopped at the run's start, until one joins again."""
+    """Why all sites were stopped at the run's start, until the user starts them again."""
     missing: dict[str, Missing] = field(default_factory=dict)
     """Missing sites, starting with the one that has been missing longest."""
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
@@ -588,7 +588,7 @@ class SyncerState:
             case "gave_up":
                 absence = Missing(float(fields["since_s"]), GAVE_UP, True, has_given_up=True)
                 remember(self.missing, fields["learner"], absence)
-                self._doubt_end_of(fields["learner"])
+                self.seats.doubt_end_of(fields["learner"])
             case "lease":
                 self.leases.saved(
                     int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields)
@@ -686,18 +686,12 @@ class SyncerState:
         seat, site = taken.setdefault(number, Seat(plan=plan)), self.sites[name]
         self.length.hand_over(seat.dataset, name)
         if is_new_process:
-            self._doubt_end_of(name)
+            self.seats.doubt_end_of(name)
             site.has_finished = seat.is_whole = False
             if not plan.assignment.ends_itself:
                 seat.end = None
         is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
         seat.site, seat.plan, site.seat = name, seat.plan if is_resumed else plan, number
-
-    def _doubt_end_of(self, name: str) -> None:
-        """A site's command hasn't succeeded, so an error may have ended its loop."""
-        seat = self.seats.of(name)
-        if seat is not None and seat.end is not None and not seat.end.is_final:
-            seat.end = None
 
     def _finish(self, fields: dict[str, str]) -> None:
         name, site = fields["learner"], self.sites[fields["learner"]]
@@ -717,7 +711,7 @@ class SyncerState:
                 if name not in self.processes:
                     self.missing.pop(name, None)
         self.listed, self.lists_own_data = names, "has_own_data" in fields
-        self.idle_since_s = NEVER
+        self.idle_since_s, self.stopped_why = NEVER, ""
         for name in names:  # `atoll up` tells us again if it leaves a finished site alone
             self.sites.get(name, TrustedSite()).has_finished = False
             if name in self.given_up:
