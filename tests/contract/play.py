@@ -169,7 +169,8 @@ class JobWorld(World):
         due = core.due()
         for action in core.before_restart(due):
             self._carry_out(action)
-        self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
+        if due or core.is_suspended:
+            self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
         for name in sorted({*self.names} - {*self.listed}):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))

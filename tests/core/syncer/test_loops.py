@@ -95,18 +95,27 @@ class Scripts(Payload):
         assert self.num_rows <= 32 * (NUM_STEPS + num_lost_steps)
 
 
-@pytest.mark.parametrize(("step_s", "rows", "speed"), [(4, (16, 16), 1.9), (8, (22, 10), 1.3)])
+@pytest.mark.parametrize(
+    ("step_s", "rows", "rates", "speed"),
+    [(4, (16, 16), (1.41, 1), 1.9), (8, (24, 8), (1.58, 1.2), 1.4)],
+)
 def test_slices_follow_the_speeds_and_add_up_to_one_machines_rows(
-    step_s: float, rows: tuple[int, int], speed: float
+    step_s: float, rows: tuple[int, int], rates: tuple[float, float], speed: float
 ) -> None:
     scripts = Scripts(4, step_s)
     scripts.run.go(150)
     assert (scripts.rows_of("a"), scripts.rows_of("b")) == rows
-    assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx((1.41, 1), abs=0.11)
+    assert scripts.run["a"].core.state.run.scaling[:2] == pytest.approx(rates, abs=0.11)
     assert scripts.finish() > speed
     scripts.assert_each_sample_once()
     status = scripts.run.syncer.status()
     assert status["share_trained"] == pytest.approx(1) and status["merged_steps"] == 100
+
+
+def test_slow_site_gets_less_until_it_has_caught_up() -> None:
+    scripts = Scripts(4, 16)
+    assert scripts.finish() > 1.15  # of 1.25 at best
+    scripts.assert_each_sample_once()
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 2.0, 5.0])

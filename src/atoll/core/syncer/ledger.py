@@ -169,27 +169,29 @@ def _count_loops(
     )
 
 
-def short_parts(
-    state: SyncerState, run: RunSettings, found: Count, *, is_final: bool
-) -> list[Amounts]:
-    """The parts that keep the run from being complete: by what is merged if the count `is_final`,
-    and otherwise by what is trained.
+def is_enough(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
+) -> bool:
+    """Whether the run is complete: by what is merged if the count `is_final`, and otherwise by what
+    is trained.
     """
-    taken = state.seats.taken
+    found, taken = count(state, settings, run), state.seats.taken
+    if found.unseen:
+        return False
     stopped = [number for number, seat in taken.items() if _has_stopped_early(state, run, seat)]
     if stopped and shares.are_in_force(state, run):  # no other data may be trained without its own
-        return []
-    short = []
-    for part in (*found.datasets, found.whole):
+        return True
+
+    def has_enough(part: Amounts) -> bool:
         numbers = part.seats or tuple(taken)
-        is_excused = bool(stopped) and (part is found.whole or not {*stopped}.isdisjoint(numbers))
+        if stopped and (part is found.whole or not {*stopped}.isdisjoint(numbers)):
+            return True
         amount = part.merged if is_final else part.trained
         # Each site's last step may be lost, or may not fit.
         steps = math.fsum(_step_of(state, run, taken[number]) for number in numbers)
-        is_enough = min(amount, part.due) > 0 and amount + steps >= ENOUGH * part.due
-        if not (is_enough or is_excused):
-            short.append(part)
-    return short
+        return min(amount, part.due) > 0 and amount + steps >= ENOUGH * part.due
+
+    return all(map(has_enough, (*found.datasets, found.whole)))
 
 
 def _step_of(state: SyncerState, run: RunSettings, seat: Seat) -> float:

@@ -26,7 +26,6 @@ So loops of different lengths over different data are stopped too.
 
 from __future__ import annotations
 
-import math
 from bisect import insort
 from collections.abc import Iterable, Mapping
 from typing import Literal
@@ -178,8 +177,7 @@ def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, nu
         end = _last_position(state)
         if end == NEVER and (leaders := _whole(state)):
             end = _furthest(state, leaders) + settings.H * state.length.size_of(0)
-        spans = slices.left_for(state, number, end)
-        return math.fsum(length * part.size for length, part in spans)
+        return slices.work_left(state, number, end)
     if kind == "marked" and number >= settings.M:
         return 0.0
     due = due_of(state, settings, run, number)
@@ -288,7 +286,8 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
         seat, number = _seat_of(state, leader), state.sites[leader.name].seat
         _record(state, leader, number, seat.began_at, {"is_whole": "yes"}, out)
     if kind == "sliced":
-        slices.divide(state, settings, members, _kept_seats(state, settings, run), out)
+        kept = _kept_seats(state, settings, run)
+        slices.divide(state, settings, members, kept, _last_position(state), out)
     for member in members:
         slices.follow(state, member, is_sliced=kind == "sliced")
 
@@ -423,16 +422,16 @@ def _reached_at(member: Member, step: int) -> Reached:
 def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
     """The end of a site's loop, after so many steps of its process."""
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
-    worth, planned = state.length.worth_of(state.sites[name].plan), _planned(state, seat)
-    own = (steps + 1) * worth  # an unedited loop's first update is left out, but its batch isn't
-    work, slack = seat.began_at + own, (1 - ENOUGH) * planned
-    # It may have resumed from its own checkpoint. Then half of the slack is kept for lost work.
-    has_resumed = -slack / 2 <= work - planned <= slack + worth
-    is_early = not (planned and (has_resumed or -slack <= own - planned <= slack + worth))
+    plan = state.sites[name].plan or Plan()
+    own_steps = steps + 1  # an unedited loop's first update is left out, but its batch isn't
+    # A loop that has resumed from its own checkpoint may have planned fewer steps than its seat.
+    lengths = plan.job.total_steps, seat.plan.job.total_steps
+    is_early = not any(ENOUGH * each <= own_steps <= each / ENOUGH + 1 for each in lengths if each)
+    work = seat.began_at + own_steps * state.length.worth_of(plan)
     if seat.is_whole:  # a step may have more batches than Atoll knows
         position = max(round(work), slices.position_of(state, number))
     else:  # it may have skipped batches, or changed its seat
-        position = round(work) if is_early else planned
+        position = round(work) if is_early else _planned(state, seat)
     return LoopEnd(work, position, is_early, is_confirmed)
 
 

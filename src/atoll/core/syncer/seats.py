@@ -68,7 +68,7 @@ class Seat:
 
     def position(self, P: int) -> int:
         """Where a restarted sliced loop goes on: half of the fragments have the work up to here."""
-        return sorted(self.positions.get(fragment, 0) for fragment in range(P))[P // 2]
+        return sorted(self.positions.get(fragment, 0) for fragment in range(P))[(P - 1) // 2]
 
 
 @dataclass(slots=True)

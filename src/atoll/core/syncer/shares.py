@@ -62,7 +62,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import enumerated
 from atoll.core.syncer.iid import RECENT, mean_of
 from atoll.core.syncer.roster import BUSY, LIVE
-from atoll.core.syncer.state import TRAINING, Fragment, SyncerState, TrustedSite
+from atoll.core.syncer.state import TRAINING, UNNAMED, Fragment, SyncerState, TrustedSite
 
 NOT_JOINED = ""
 """Stands for the data of sites that the run file expects, but that haven't joined."""
@@ -151,7 +151,7 @@ def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
     here = {data.get(name) for name in names_here}
     names = [name for name in data if data[name] not in here]
     if NOT_JOINED in shares_of(state, settings, run):
-        names.append("a site that hasn't joined")
+        names.append(UNNAMED)
     return names
 
 

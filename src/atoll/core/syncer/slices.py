@@ -10,8 +10,9 @@ An example with batches of 32 samples, and the batches from which each `SlicePla
     90           32                its site is gone, and had only trained up to batch 70
     130          22       10       a site has taken seat 1. It first trains batches 70 to 89
 
-A new division begins beyond every batch that any site has drawn, so no sample is dealt twice. A new
-shape may make a script compile again, so slices only follow the speeds for a clear gain.
+A new division begins beyond every batch that any site has drawn, so no sample is dealt twice. A slow
+site is behind by then, so it gets a little less than its speed suggests, and all loops end together.
+A new shape may make a script compile again, so slices only follow the speeds for a clear gain.
 """
 
 from __future__ import annotations
@@ -74,15 +75,15 @@ def _index_at(state: SyncerState, position: int) -> int:
     return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_row) - 1)
 
 
-def left_for(state: SyncerState, number: int, end: float) -> list[tuple[float, BatchSlice]]:
-    """A seat's slices before position `end`, each with how many positions it lasts."""
+def work_left(state: SyncerState, number: int, end: float) -> float:
+    """What a seat's slices before position `end` add up to."""
     position, stretches = position_of(state, number), stretches_of(state, number)
     stops = [*(stretch.first_row for stretch in stretches[1:]), NEVER]
-    spans = (
-        (min(stop, end) - max(stretch.first_row, position), stretch.part)
+    return math.fsum(
+        max(0, min(stop, end) - max(stretch.first_row, position)) * stretch.part.size
         for stretch, stop in zip(stretches, stops, strict=False)
+        if stretch.part.size
     )
-    return [(length, part) for length, part in spans if length > 0 and part.size]
 
 
 def has_gap(state: SyncerState, number: int, plan: Plan, end: float) -> bool:
@@ -111,9 +112,12 @@ def divide(
     settings: ProtocolSettings,
     members: Sequence[Member],
     kept: Sequence[int],
+    end: float,
     out: Journal,
 ) -> None:
-    """Begin a new division if these loops need one. `kept` are the seats that wait for a site."""
+    """Begin a new division if these loops need one. `kept` are the seats that wait for a site, and
+    `end` is the position at which the loops end.
+    """
     if any(member.state == AWAY and member.said.number for member in members):
         return  # it trains on, and nobody knows how far it has come
     crew = {state.sites[member.name].seat: member for member in members}
@@ -122,27 +126,28 @@ def divide(
     timed = {number: _cost_s(member) for number, member in crew.items()}
     is_timed = not kept and all(timed.values())
     costs_s = timed if is_timed else dict.fromkeys(seats, 1.0)
-    slices = _slices_of(seats, costs_s, plans)
-    last = divisions[-1].slices if divisions else {}
-    if sorted(last) == seats:
-        if not is_timed or any(member.part != last[number] for number, member in crew.items()):
-            return
-        num_steps = min(member.step - member.timed_step for member in members)
-        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
-        if _longest_s(last, costs_s) < gain * _longest_s(slices, costs_s):
-            return
     period = min(plan.job.global_batch_size for plan in plans)
     grid = math.lcm(*(plan.job.global_batch_size for plan in plans))
     first_row = ceil_div(_first_undealt(state, settings, members), grid) * grid
+    slices = _slices_of(seats, costs_s, plans)
+    last = divisions[-1].slices if divisions else {}
+    if sorted(last) == seats:
+        is_current = all(member.part == last[number] for number, member in crew.items())
+        if not (is_timed and is_current and first_row < end):
+            return
+        num_steps = min(member.step - member.timed_step for member in members)
+        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
+        if _longest_s(last, costs_s, {}) < gain * _longest_s(slices, costs_s, {}):
+            return
+        behind = {seat: work_left(state, seat, first_row) / (end - first_row) for seat in seats}
+        slices = _slices_of(seats, costs_s, plans, behind)
+        if _longest_s(last, costs_s, behind) < CLEAR_GAIN * _longest_s(slices, costs_s, behind):
+            return
     new = [(first_row, period, slices)]
     # A seat that comes back first trains what it owes. The others keep their slices meanwhile, so
     # that all loops end together.
     staying = [number for number in seats if number in last]
-    owed = [
-        math.fsum(length * part.size for length, part in left_for(state, number, first_row))
-        for number in crew
-        if number not in last
-    ]
+    owed = [work_left(state, number, first_row) for number in crew if number not in last]
     if any(owed) and any(number in crew for number in staying):
         later_row = first_row + math.ceil(max(owed) * len(staying) / grid) * grid
         new = [
@@ -180,29 +185,41 @@ def _cost_s(member: Member) -> float:
     return (member.stepped_s - member.timed_s) / num_steps / (step_size * member.part.size)
 
 
-def _longest_s(slices: dict[int, BatchSlice], costs_s: dict[int, float]) -> float:
-    return max(part.size * costs_s[number] for number, part in slices.items())
+def _longest_s(
+    slices: dict[int, BatchSlice], costs_s: dict[int, float], behind: dict[int, float]
+) -> float:
+    return max((part.size + behind.get(seat, 0)) * costs_s[seat] for seat, part in slices.items())
 
 
 def _slices_of(
-    seats: Sequence[int], costs_s: dict[int, float], plans: Sequence[Plan]
+    seats: Sequence[int],
+    costs_s: dict[int, float],
+    plans: Sequence[Plan],
+    behind: dict[int, float] | None = None,
 ) -> dict[int, BatchSlice]:
-    return dict(zip(seats, slices_for([costs_s[seat] for seat in seats], plans), strict=True))
+    backlogs = [behind[seat] for seat in seats] if behind else None
+    slices = slices_for([costs_s[seat] for seat in seats], plans, backlogs)
+    return dict(zip(seats, slices, strict=True))
 
 
-def slices_for(costs_s: Sequence[float], plans: Sequence[Plan]) -> list[BatchSlice]:
-    """Deal out a batch in pairs of samples, each to the site that would be done first.
+def slices_for(
+    costs_s: Sequence[float], plans: Sequence[Plan], backlogs: Sequence[float] | None = None
+) -> list[BatchSlice]:
+    """Deal out a batch in pairs of samples, each to the site that would be done first. `backlogs`
+    is the work that each site has to do before, as a share of the batches to come.
 
     If the batch is too small for all sites, their slices overlap, and add up to more.
     """
     num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
     fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))
+    sites = range(len(costs_s))
+    before = [num_pairs * backlogs[site] if backlogs else 0.0 for site in sites]
     # Pairs that are certain to go to a site are dealt at once, because batches may be large.
     num_spare = max(0, num_pairs - fewest * len(costs_s))
     speed = math.fsum(1 / cost_s for cost_s in costs_s)
-    pairs = [max(fewest, int(num_spare / cost_s / speed)) for cost_s in costs_s]
+    pairs = [max(fewest, int(num_spare / costs_s[site] / speed - before[site])) for site in sites]
     for _ in range(num_pairs - total(pairs)):
-        first = min(range(len(pairs)), key=lambda site: (pairs[site] + 1) * costs_s[site])
+        first = min(sites, key=lambda site: (before[site] + pairs[site] + 1) * costs_s[site])
         pairs[first] += 1
     slices, start = [], 0
     for count in pairs:

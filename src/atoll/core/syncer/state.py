@@ -67,6 +67,7 @@ RIVALRY_S = 60.0
 """How long the status mentions a process after it was last refused."""
 REMEMBERED = 4096
 """How many former processes to remember."""
+UNNAMED = "a site that hasn't joined"
 GAVE_UP = "its command has failed for good"
 STARTING_AGAIN = "it is being started again"
 
@@ -268,6 +269,8 @@ class TrustedSite:
     step_size: int = 0
     seat: int = 0
     """See `seats.py`. No two sites that are present have the same."""
+    is_too_late: bool = False
+    """Whether it has only come after the run's end, and so has never had a seat."""
     has_finished: bool = False
     """Whether its loop has ended by itself, so that it won't come back."""
     steps: float = 0.0
@@ -448,12 +451,14 @@ class SyncerState:
 
     def unseen(self, M: int) -> list[str]:
         """The sites that the run expects, but that have never joined. If it was started by hand,
-        it only knows their number, and their names are empty.
+        it only knows their number.
         """
+        too_late = {name for name, site in self.sites.items() if site.is_too_late}
+        seen = self.processes.keys() - too_late
         if self.listed:
-            return [name for name in self.listed if name not in self.processes]
-        given_up = [name for name in self.missing if name not in self.processes]
-        return [*given_up, *[""] * (M - len(self.processes) - len(given_up))]
+            return [name for name in self.listed if name not in seen]
+        given_up = [name for name in self.missing if name not in seen]
+        return [*given_up, *[UNNAMED] * (M - len(seen) - len(given_up))]
 
     def num_to_come(self, M: int) -> int:
         """How many of the run's first M sites have yet to join."""
@@ -646,6 +651,8 @@ class SyncerState:
         if name in self.sites:
             if self.phase != ENDED or fields["role"] == EDITS:  # or it only gets the final model
                 self._take_seat(member, is_new_process)
+            elif is_new:
+                self.sites[name].is_too_late = True
             if "furthest_row" in fields:
                 furthest_row = int(fields["furthest_row"])
                 self.seats.take_stream(self.sites[name].seat, settings.M, furthest_row)
@@ -685,6 +692,7 @@ class SyncerState:
         number = next(iter(own or free), min({*range(len(taken) + 1)} - taken.keys()))
         seat, site = taken.setdefault(number, Seat(plan=plan)), self.sites[name]
         self.length.hand_over(seat.dataset, name)
+        site.is_too_late = False
         if is_new_process:
             self.seats.doubt_end_of(name)
             site.has_finished = seat.is_whole = False

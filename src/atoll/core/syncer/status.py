@@ -101,10 +101,8 @@ class CoreStatus(TypedDict, total=False):
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
     roster, book, trained = state.roster, state.leases, check.trained_tokens(state)
-    interval_why, bad_fit = (
-        intervals.explained(state.interval, settings.H),
-        shares.bad_fit(state, run),
-    )
+    interval_why = intervals.explained(state.interval, settings.H)
+    bad_fit = shares.bad_fit(state, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     remark = (  # the most important one
         pause
@@ -120,10 +118,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     # Work beyond the length is shown too, unless it is another dataset's that is missing.
     spent = skipped + (found.merged if found.datasets else found.whole.merged)
     length = skipped + found.whole.due + found.unseen_due
-    final_tokens, share_trained = (
-        _final_tokens(state, run, found),
-        progress.shown(state, run, found),
-    )
+    final_tokens = _final_tokens(state, run, found)
+    share_trained = progress.shown(state, run, found)
     late = [loops.warning_for(state, run, member) for member in state.trusted()]
     return {
         "run": run.run,
@@ -150,11 +146,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "trained": trained,
         "merged": state.merged,
         "budget": final_tokens,
-        # Both are 0 if the budget is in tokens.
-        "merged_steps": 0 if run.budget_tokens else state.length.in_config_steps(round(spent), run),
-        "budget_steps": 0
-        if run.budget_tokens
-        else state.length.in_config_steps(round(length), run),
+        "merged_steps": _in_steps(state, run, spent),
+        "budget_steps": _in_steps(state, run, length),
         "share_merged": min(1.0, shares.share_counted(state) * state.merged / max(1, trained)),
         "share_trained": share_trained,
         "share_in_model": min(1.0, (skipped + found.merged) / length) if length else 0.0,
@@ -173,6 +166,11 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "repeated_items": book.repeats,
         "data_pass": book.turn,
     }
+
+
+def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
+    """An amount of the length as steps of the config; 0 if the length is in tokens."""
+    return 0 if run.budget_tokens else state.length.in_config_steps(round(amount), run)
 
 
 def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:

@@ -27,7 +27,6 @@ from atoll.core.syncer.state import Outcome, Stop, SyncerState
 
 ALL_TRAINED = "the run's data is trained"
 ALL_FINISHED = "the training loops have ended by themselves"
-NOT_JOINED = "a site that hasn't joined"
 TO_CONTINUE = "To continue, restart the sites"
 
 
@@ -46,28 +45,25 @@ def why_stop(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     has_ended = any(seat.end for seat in state.seats.taken.values())
     is_held = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
     is_waiting = has_ended or is_held or any(map(state.roster.present, state.resting))
-    if not (is_waiting or state.given_up):
+    # These could add to the model, though perhaps only once their links are back.
+    able = [each for each in state.trusted() if not (is_held or each.name in state.resting)]
+    is_adding = any(member.state != AWAY for member in able)
+    is_going = is_adding or not (is_waiting or state.given_up)
+    if is_going or shares.is_half_reached(state, settings, run):
         state.idle_since_s = NEVER
         return None
-    training = [member for member in state.trusted() if member.name not in state.resting]
-    is_adding = not is_held and any(member.state != AWAY for member in training)
-    if is_adding or shares.is_half_reached(state, settings, run):
-        state.idle_since_s = NEVER
-        return None
-    found = ledger.count(state, settings, run)
-    is_enough = not (found.unseen or ledger.short_parts(state, run, found, is_final=False))
-    if is_enough and (is_held or not training):
+    if not able and ledger.is_enough(state, settings, run, is_final=False):
         return Stop("trained", ALL_FINISHED if has_ended else ALL_TRAINED)
-    awaited = _awaited(state, settings, run, is_held)
-    if not awaited and not (training and not is_held):
+    awaited = _awaited(state, settings, run, is_held) or [member.name for member in able]
+    if not awaited:
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
         return Stop("nobody_left", ALL_FINISHED)
     state.idle_since_s = min(state.idle_since_s, state.now_s) if is_waiting else NEVER
     if state.now_s < state.idle_since_s + run.max_held_s:
         return None
-    who = enumerated(awaited or [member.name for member in training])
-    return Stop("site_missing", f"it has waited {duration(run.max_held_s)} for {who}")
+    waited = duration(run.max_held_s)
+    return Stop("site_missing", f"it has waited {waited} for {enumerated(awaited)}")
 
 
 def awaited_now(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
@@ -89,7 +85,7 @@ def _awaited(
         is_here = member is not None and member.state != AWAY
         is_done = name in state.given_up or (site is not None and site.has_finished)
         if not (is_here or is_done):
-            names.append(name or NOT_JOINED)
+            names.append(name)
     if not is_held:
         return names
     # Sites with the same data as those that are here wouldn't end a hold.
@@ -105,9 +101,9 @@ def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
 
 def judge(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Ending | None:
     """How the run ends, now that all work is merged. None if it has to train on."""
-    stop, found = state.stop, ledger.count(state, settings, run)
+    stop = state.stop
     assert stop is not None, "a run only ends for a reason"
-    if not (found.unseen or ledger.short_parts(state, run, found, is_final=True)):
+    if ledger.is_enough(state, settings, run, is_final=True):
         return Ending("complete", stop.why if stop.cause in ("trained", "stopped") else ALL_TRAINED)
     match stop.cause:
         case "stopped":
