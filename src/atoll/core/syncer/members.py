@@ -548,10 +548,11 @@ class Members:
             return
         if not state.length.ends_with_loops(self.run):
             end = LoopEnd(0.0, 0, self._is_early(seat.plan, steps), is_confirmed=True)
-        elif seat.end is not None:  # a seat's first end says how long its part is
-            end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
         else:
             end = loops.end_of(state, name, steps, is_confirmed)
+            # A seat's first end says how long its loop is, unless this one shows it to be early.
+            if seat.end is not None and (end.is_early or not seat.end.is_early):
+                end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
         fields = {"learner": name, "end": json.dumps(asdict(end))}
         if shares.are_in_force(state, self.run):
             fields["is_needed"] = "yes"
