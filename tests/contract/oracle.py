@@ -46,7 +46,7 @@ class Oracle:
         self._steps: dict[Step, tuple[int, list[int], bool]] = {}
         self._weights: Counter[Step] = Counter()
         self._faults: list[Fault] = []
-        self._is_healed = False
+        self._is_healed = self._was_quit_known = False
         self._useful_s = 0.0
         self._num_loops = 0
         self._began: set[int] = set()
@@ -72,6 +72,7 @@ class Oracle:
 
     def healed(self) -> None:
         self._is_healed, self._useful_s = True, self._clock.now_s
+        self._was_quit_known = 1.0 in self._ends
 
     def loop_began(self, site: int) -> None:
         case, now_s = self._case, self._clock.now_s
@@ -194,7 +195,9 @@ class Oracle:
         elif code == SUSPENDED:
             if self._has_seen_end:
                 raise Broken("a script's last lines have run, although the run is suspended")
-            if self._is_healed:
+            # A script that has quit looks like early stopping, until another runs to its end.
+            has_new_cause = self._has_quit and not self._was_quit_known and 1.0 in self._ends
+            if self._is_healed and not has_new_cause:
                 raise Broken("5: repeating the command doesn't complete the run")
             if not self._may_be_suspended():
                 raise Broken("4: suspended, although every site has come in time")
@@ -223,9 +226,12 @@ class Oracle:
         was_alone = self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
         has_lost_loop = case.way in LOOPS and self._has_lost_work_in_outage()
         crashes = Counter(each.site for each in self._faults if each.kind in CRASHES)
-        has_quit = any(each.quits_at for each in case.machines)
-        is_faulty = bool(case.bug) or has_quit or max(crashes.values(), default=0) >= 3
+        is_faulty = bool(case.bug) or self._has_quit or max(crashes.values(), default=0) >= 3
         return any((is_faulty, is_very_late, is_gone, has_hung, was_alone, has_lost_loop))
+
+    @property
+    def _has_quit(self) -> bool:
+        return any(each.quits_at in self._ends for each in self._case.machines)
 
     def _has_lost_work_in_outage(self) -> bool:
         steps = self._steps.items()

@@ -175,7 +175,7 @@ class JobWorld(World):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))
         core.status = self.status()
-        for part in due:
+        for part in core.without_spare(due):
             site = self.sites[part.name]
             site.is_lost = False
             site.launch(
@@ -229,7 +229,7 @@ def play_with(case: Case, names: list[str], tells_story: bool = False) -> Played
     try:
         codes.append(world.up())
         world.oracle.judge(codes[-1], world.status())
-        if codes[-1] == EXIT_CODES["suspended"]:
+        while codes[-1] == EXIT_CODES["suspended"]:  # the oracle ends this if it doesn't help
             world.heal(random.Random(case.seed))
             codes.append(world.up())
             world.oracle.judge(codes[-1], world.status())

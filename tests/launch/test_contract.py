@@ -77,7 +77,7 @@ def test_replacement_goes_on_where_its_seat_had_come_to(capsys: Capture) -> None
 
 
 def test_marked_loop_is_suspended_until_its_second_site_has_come(capsys: Capture) -> None:
-    script, sites = "loop.py --max_steps {length:256}", {"a": "", "b": "--needs go"}
+    script, sites = "loop.py --resume --max_steps {length:256}", {"a": "", "b": "--needs go"}
     assert up(script, run="max_away_s = 3\nmax_held_s = 6", **sites) == SUSPENDED
     text = said(capsys)
     assert "it has waited 6 s for b" in text and "raise max_held_s" in text and REPEAT in text
@@ -85,6 +85,16 @@ def test_marked_loop_is_suspended_until_its_second_site_has_come(capsys: Capture
     Path("go").touch()
     assert up(script, run="max_away_s = 3\nmax_held_s = 600", **sites) == COMPLETE
     assert 0.95 * NUM_SAMPLES < trained().total() < 1.05 * NUM_SAMPLES
+
+
+def test_finished_loop_trains_for_a_site_that_is_left_out(capsys: Capture) -> None:
+    script, run = "loop.py --resume --step_s 0.02", "max_away_s = 3\nmax_held_s = 6"
+    assert up(script, run=run, a="", b="--needs go") == SUSPENDED
+    assert up(script, run=run, a="") == 2
+    assert "move that checkpoint away" in said(capsys)
+    Path("checkpoint-a.txt").unlink()
+    assert up(script, run=run, a="") == COMPLETE
+    assert len(trained()) > 0.95 * NUM_SAMPLES
 
 
 @pytest.mark.parametrize("data", ["own", pytest.param("non-iid", marks=pytest.mark.heavy)])

@@ -170,6 +170,27 @@ def test_finished_site_starts_again_if_no_other_is_left_to_train_the_rest() -> N
     assert [part.name for part in core.due()] == ["a", "b"]
 
 
+def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued() -> None:
+    core = Up("syncer").core
+    core.states = {name: PartState("running", part.stamp) for name, part in core.parts.items()}
+    core.states["a"] = core.states["a"]._replace(phase="over", node=NodeState(finished_steps=9))
+    core.states["b"] = core.states["b"]._replace(phase="waiting")
+    core.status = status("training")
+    assert core.due() == []
+    assert core.before_restart([core.parts["a"]]) == [ToPart("finish", "a")]
+    core.status = status("suspended")
+    assert core.due() == [core.parts["a"]]
+
+
+def test_syncer_that_is_restarting_is_awaited_because_the_run_may_be_complete() -> None:
+    up = Up("following")
+    up.see(1, status("training"))
+    for _ in range(3):
+        up.see(2 * ANSWER_S, a=OVER, b=OVER)
+    up.see(1, status("ended"))
+    assert up.core.outcome == "complete"
+
+
 def test_late_site_is_stopped_after_the_end_but_not_because_of_old_news() -> None:
     up = Up("following")
     up.see(1, status(), b=LOADING)

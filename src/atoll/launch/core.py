@@ -169,7 +169,7 @@ class LaunchCore:
 
     def _is_current(self, part: Part) -> bool:
         state = self.state_of(part.name)
-        if state.stamp != part.stamp or self.continues:
+        if self.continues or not self._is_same(part):
             return False
         if state.phase == "over" and not part.is_syncer:
             # A new syncer may have a larger budget. And if the run is stuck, a site that has
@@ -180,9 +180,17 @@ class LaunchCore:
 
     def before_restart(self, sites: Collection[Part]) -> list[ToPart]:
         """What the syncer has to hear before these sites start again, and forget it."""
-        same = [part.name for part in sites if self.state_of(part.name).stamp == part.stamp]
+        same = [part.name for part in sites if self._is_same(part)]
         unheard = [] if self.continues else filter(self._is_end_unheard, same)
         return [ToPart("finish", name) for name in unheard]
+
+    def without_spare(self, sites: Collection[Part]) -> list[Part]:
+        """Once the run knows its sites, only those that it doesn't need still count as finished."""
+        spare = () if self.continues else self.status.get("finished", ())
+        return [part for part in sites if part.name not in spare or not self._is_same(part)]
+
+    def _is_same(self, part: Part) -> bool:
+        return self.state_of(part.name).stamp == part.stamp
 
     def await_sites(self, now_s: float) -> None:
         """The sites have been started."""
@@ -389,7 +397,7 @@ class LaunchCore:
         if self._is_end_unheard(name):
             yield from self._once((name, self.status["epoch"]), ToPart("finish", name))
         has_given_up = state.phase == "failed" and state.node.finished_steps is None
-        if has_given_up and self._lacks("given_up", name):  # its setup may have failed
+        if has_given_up and self._lacks("given_up", name) and self._lacks("finished", name):
             yield from self._once((name, self.status["epoch"]), ToPart("give_up", name))
         if state.is_active:
             yield from self._latest_crash(name)

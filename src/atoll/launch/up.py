@@ -158,7 +158,7 @@ class Launch:
             self._carry_out(action)
         self._list_sites(self._watcher, are_new=bool(sites))
         self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
-        sites = self._preparation.connect(sites)
+        sites = self._preparation.connect(self.core.without_spare(sites))
         at_once(self._restart, sites)
         self._show_cards(sites)
         self.core.await_sites(time.monotonic())
@@ -171,6 +171,7 @@ class Launch:
         has_own_data = len({data_source(words[1:]) for words in commands}) > 1
         if are_new or core.is_suspended or [*core.sites] != core.status.get("listed"):
             tell_sites(watcher.invite, Listed((*core.sites,), has_own_data, core.continues))
+            core.status = watcher.poll().status
         until_s = time.monotonic() + ANSWER_S
         was_over = core.continues and core.status.get("outcome") == "incomplete"
         while (core.is_suspended or (was_over and core.has_ended)) and time.monotonic() < until_s:

@@ -26,7 +26,10 @@ NO_PYTHON = (
     "no Python process has loaded Atoll's hook. The command has to pass on the environment, so "
     "put `atoll run` inside docker, ssh, sudo or srun, and don't use `python -I` or `-E`"
 )
-NO_TRAINING = "it hasn't started a Trainer or taken a step with a torch optimizer"
+NO_TRAINING = (
+    "it hasn't started a Trainer or taken a step with a torch optimizer. If it resumes from a "
+    "checkpoint that has nothing left to train, move that checkpoint away"
+)
 MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for this site"
 
 

@@ -53,7 +53,7 @@ def test_forty_steps_at_four_sites_are_told_at_the_start_and_at_the_end(
     assert run.syncer.status()["changes"][-1].startswith("expect this run is short for 4 sites")
     assert not run.syncer.status()["outlook"]
     said = outlook_at_end(run)
-    assert "each site took 40 steps" in said and "of one machine's gain" in said
+    assert "the sites took 40 steps" in said and "of one machine's gain" in said
     assert run.syncer.state.fragments[0].version == pytest.approx(expected.rounds, abs=1)
 
 
@@ -66,7 +66,7 @@ def test_end_goes_by_the_rounds_that_have_happened() -> None:
 def test_run_that_goes_on_is_judged_as_a_whole() -> None:
     run = four_sites(2000, done_before=0.99)
     assert run["a"].core.state.run.extent.steps == 2000
-    assert "each site took 20 steps" not in outlook_at_end(run)
+    assert "the sites took 20 steps" not in outlook_at_end(run)
 
 
 def test_reinforcement_learning_is_told_nothing() -> None:

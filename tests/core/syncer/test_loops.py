@@ -175,6 +175,19 @@ def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
     assert not run.syncer.status()["is_work_divided"]
 
 
+def test_length_stays_known_if_every_loop_resumes_from_its_own_checkpoint() -> None:
+    scripts = Scripts(4, 4)
+    run = scripts.run.go(140)
+    for name in "ab":
+        run[name].kill()
+        run[name].revive()
+    run.until(lambda: 50 <= run["a"].step < 60, 300)
+    for name in "ab":
+        run[name].finish()
+    scripts.finish()
+    assert run.syncer.status()["length"] == "known"
+
+
 def test_only_a_longer_loop_reopens_the_run() -> None:
     scripts = Scripts(1, 1)
     scripts.finish()

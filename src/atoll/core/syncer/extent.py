@@ -39,7 +39,8 @@ def remarks(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
     found = _so_far(state, settings, run)
     if state.outcome != "complete" or not is_short(found):
         return []
-    return [f"each site took {found.steps:,} steps, with {found.rounds:,} merges: {outlook(found)}"]
+    text = f"the sites took {found.steps:,} steps on average, with {found.rounds:,} merges"
+    return [f"{text}: {outlook(found)}"]
 
 
 def _so_far(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Extent:

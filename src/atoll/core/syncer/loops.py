@@ -27,7 +27,7 @@ So loops of different lengths over different data are stopped too.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
 from atoll.core.arithmetic import total
@@ -50,8 +50,8 @@ Kind = Literal["sliced", "marked", "own", "duplicate"]
 FIRST_STEPS = 12
 """A site that comes during another's first steps is on time, however long those take."""
 IS_LATE = (
-    "{} has started its loop after the other sites. It only trains what is left, so its script may "
-    "be ended before its last lines"
+    "{} has started its loop late, or again. It only trains what is left, so its script may be "
+    "ended before its last lines"
 )
 UNDIVIDED = ("no_loader", "too_small")
 MARK = "Start the loop with `atoll run`, and mark its batch or its length"
@@ -108,7 +108,12 @@ def ends_of(state: SyncerState) -> list[LoopEnd]:
 
 def is_guess_right(state: SyncerState) -> bool:
     """Whether the loops have a planned length, and no loop has shown it to be wrong."""
-    if not state.length.planned or any(end.is_early for end in ends_of(state)):
+    ends = ends_of(state)
+    if not state.length.planned or any(
+        seat.end.is_early and seat.end.work != _planned(state, seat)
+        for seat in state.seats.taken.values()
+        if seat.end is not None and seat.end in ends
+    ):
         return False
     return not any(
         ENOUGH * (member.own_steps - 1) > _seat_of(state, member).plan.job.total_steps
@@ -240,6 +245,20 @@ def resting(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
         if is_done:
             names.append(seat.site)
     return names
+
+
+def spare(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, names: Collection[str]
+) -> list[str]:
+    """Those of these sites whose loops have ended, if the others can train the rest. Such a script
+    isn't started again: it may resume at its end, and save the model that it had then.
+    """
+    if kind_of(state, run) is None:
+        return []
+    finished = [name for name in names if name in state.sites and state.sites[name].has_finished]
+    done = sorted({*finished} & {*resting(state, settings, run)})
+    num_needed = max(1, len(open_seats(state, settings, run)))
+    return done if len(names) - len(done) >= num_needed else []
 
 
 # ---------------------------------------------------------------- who has which seat
@@ -424,10 +443,11 @@ def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> Loo
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
     plan = state.sites[name].plan or Plan()
     own_steps = steps + 1  # an unedited loop's first update is left out, but its batch isn't
-    # A loop that has resumed from its own checkpoint may have planned fewer steps than its seat.
-    lengths = plan.job.total_steps, seat.plan.job.total_steps
+    lengths = plan.job.total_steps, seat.plan.job.total_steps  # they may differ after resuming
     is_early = not any(ENOUGH * each <= own_steps <= each / ENOUGH + 1 for each in lengths if each)
     work = seat.began_at + own_steps * state.length.worth_of(plan)
+    if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
+        work = min(work, _planned(state, seat))
     if seat.is_whole:  # a step may have more batches than Atoll knows
         position = max(round(work), slices.position_of(state, number))
     else:  # it may have skipped batches, or changed its seat

@@ -580,6 +580,8 @@ class Members:
         fields = {"sites": " ".join(event.sites)}
         if event.has_own_data:
             fields["has_own_data"] = "yes"
+        if spare := loops.spare(self.state, self.settings, self.run, event.sites):
+            fields["spare"] = " ".join(spare)
         self.out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
         self._phases.resume(may_have_ended=event.continues)
 

@@ -10,9 +10,9 @@ An example with batches of 32 samples, and the batches from which each `SlicePla
     90           32                its site is gone, and had only trained up to batch 70
     130          22       10       a site has taken seat 1. It first trains batches 70 to 89
 
-A new division begins beyond every batch that any site has drawn, so no sample is dealt twice. A slow
-site is behind by then, so it gets a little less than its speed suggests, and all loops end together.
-A new shape may make a script compile again, so slices only follow the speeds for a clear gain.
+A new division begins beyond every batch that any site has drawn, so no sample is dealt twice. A
+slow site is behind by then, so it gets less than its speed suggests, and all loops end together. A
+new shape may make a script compile again, so slices only follow the speeds for a clear gain.
 """
 
 from __future__ import annotations

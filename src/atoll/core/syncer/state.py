@@ -712,7 +712,7 @@ class SyncerState:
             self.missing.pop(name, None)
 
     def _list_sites(self, fields: dict[str, str]) -> None:
-        names = fields["sites"].split()
+        names, spare = fields["sites"].split(), fields.get("spare", "").split()
         for name in self.listed:
             if name not in names:
                 self.seats.vacate(name)
@@ -721,7 +721,7 @@ class SyncerState:
         self.listed, self.lists_own_data = names, "has_own_data" in fields
         self.idle_since_s, self.stopped_why = NEVER, ""
         for name in names:  # `atoll up` tells us again if it leaves a finished site alone
-            self.sites.get(name, TrustedSite()).has_finished = False
+            self.sites.get(name, TrustedSite()).has_finished = name in spare
             if name in self.given_up:
                 self.missing[name] = Missing(self.now_s, STARTING_AGAIN)
 
