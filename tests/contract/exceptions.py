@@ -26,6 +26,7 @@ CASES = {
     "slices, a link is cut for 200 s": replace(SLICED, faults=(Fault("cut", 0, 250, 200),)),
     "slices, a site never comes": replace(SLICED, machines=(HERE, replace(HERE, comes_s=NEVER_S))),
     "non-IID data at four sites, one of them slow": draw(864),
+    "non-IID data, a site is lost during the other's pause of 58 min": draw(528329),
 }
 
 
@@ -34,7 +35,8 @@ def main() -> None:
         world = JobWorld(case, list("abcdefgh")[: 2 * case.M])
         code = world.up()
         merged, repeated = world.oracle.shares_of_config()
-        print(f"{name}: exit {code}, {merged:.0%} merged, {repeated:.0%} twice")
+        ending = f"exit {code} after {world.clock.now_s / 60:.0f} min"
+        print(f"{name}: {ending}, {merged:.0%} merged, {repeated:.0%} twice")
 
 
 if __name__ == "__main__":

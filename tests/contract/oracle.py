@@ -67,6 +67,8 @@ class Oracle:
         self._useful_s = max(self._useful_s, self._clock.now_s)
         if fault.kind in ("cut", "syncer"):  # max_alone_s is the limit for that
             self._useful_s += min(fault.for_s, MAX_ALONE_S)
+        if fault.kind == "pause" and fault.for_s < MAX_HELD_S:  # it makes one round longer
+            self._useful_s += fault.for_s
         if fault.kind == "cut" and fault.for_s > MAX_AWAY_S and fault.site not in self._ended:
             self._clock.after(MAX_AWAY_S, lambda: self._lose_leader(fault.site))
 
@@ -165,7 +167,9 @@ class Oracle:
         """Promise 6."""
         if not is_any_site_running:
             self._useful_s = max(self._useful_s, self._clock.now_s)
-        if self._clock.now_s > self._useful_s + MAX_HELD_S + IDLE_SLACK_S:
+        # Work only turns out not to count when its round is merged.
+        round_s = H * 48 * max(each.sample_s for each in self._case.machines)
+        if self._clock.now_s > self._useful_s + round_s + MAX_HELD_S + IDLE_SLACK_S:
             raise Broken("6: sites idle on")
 
     def judge(self, code: int, status: Status) -> None:

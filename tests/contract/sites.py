@@ -85,7 +85,7 @@ class Loader:
         job, assignment, run = plan.job, plan.assignment, heard()
         size, length = job.data.batch_size or machine.batch_size, machine.num_samples
         self._plan, self._heard, self._is_loop = plan, heard, case.way in LOOPS
-        self._num_prefetched = machine.num_prefetched
+        self._num_prefetched, self._dataset = machine.num_prefetched, machine.dataset
         self._channel, self.rows, self.seat = Channel(progress=run), None, None
         self.inputs, self.slicer = Inputs("key", 1), Slicer(job, heard)
         has_own_data = case.data in ("own", "non-iid")
@@ -138,7 +138,7 @@ class Loader:
             while len(self._queue) <= self._num_prefetched:
                 self._queue.append(next(self._batches))
             batch = self._queue.popleft()
-            self.inputs.see(torch.tensor(batch))
+            self.inputs.see(torch.tensor([(self._dataset, sample) for sample in batch]))
             self._epochs.begin_batch()
             samples += batch
         self.inputs.end_step(str(self.seat.start if self.seat else self._hand.turn))

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 ONCE_FAILED = (
     *(285, 364, 493, 502, 542, 621, 864, 1109, 200218, 200324, 200757, 200810, 201158, 201695),
     *(201782, 202096, 202276, 302398, 311815, 312008, 317220, 325514, 344772, 344977, 348403),
-    373451,
+    *(373451, 2000940),
 )
 """Each has found a bug. They describe other jobs after a change to `cases.draw`."""
 

@@ -392,7 +392,7 @@ class Members:
             self._phases.reopen(f"{name}'s config has become longer")
         if shares.sharing(state, self.run) and not had_shares:
             self.out.note("non-iid", shares.choice(state, self.run))
-        is_expected = is_new and not member.in_place_of and len(state.processes) <= self.settings.M
+        is_expected = is_new and not member.in_place_of and state.num_joined <= self.settings.M
         if is_expected and shares.are_in_force(state, self.run):
             self._rounds.make_up_for_shares(state.non_iid_why)
         if member.plan is not None:

@@ -458,11 +458,16 @@ class SyncerState:
         if self.listed:
             return [name for name in self.listed if name not in seen]
         given_up = [name for name in self.missing if name not in seen]
-        return [*given_up, *[UNNAMED] * (M - len(seen) - len(given_up))]
+        return [*given_up, *[UNNAMED] * (M - self.num_joined - len(given_up))]
+
+    @property
+    def num_joined(self) -> int:
+        """How many sites the run has had, with guests. A replacement isn't another site."""
+        return len(self.seats.taken) + len(self.processes.keys() - self.sites.keys())
 
     def num_to_come(self, M: int) -> int:
         """How many of the run's first M sites have yet to join."""
-        return min(M - len(self.processes), len(self.unseen(M))) if len(self.processes) < M else 0
+        return min(M - self.num_joined, len(self.unseen(M))) if self.num_joined < M else 0
 
     def expected_back(self, patience_s: float) -> list[str]:
         """The sites that have been missing for less than this, and haven't finished or given up."""
