@@ -26,6 +26,7 @@ CASES = {
     "slices, a link is cut for 200 s": replace(SLICED, faults=(Fault("cut", 0, 250, 200),)),
     "slices, a site never comes": replace(SLICED, machines=(HERE, replace(HERE, comes_s=NEVER_S))),
     "non-IID data at four sites, one of them slow": draw(864),
+    "slices of unknown length, the first site is cut off for 31 min": draw(200618),
     "non-IID data, a site is lost during the other's pause of 58 min": draw(528329),
 }
 
