@@ -27,6 +27,7 @@ CASES = {
     "slices, a site never comes": replace(SLICED, machines=(HERE, replace(HERE, comes_s=NEVER_S))),
     "non-IID data at four sites, one of them slow": draw(864),
     "slices of unknown length, the first site is cut off for 31 min": draw(200618),
+    "slices, one script quits while the other site is cut off": draw(3001781),
     "non-IID data, a site is lost during the other's pause of 58 min": draw(528329),
 }
 

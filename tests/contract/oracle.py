@@ -45,6 +45,8 @@ class Oracle:
         self._case, self._machines, self._clock = case, machines, clock
         self._steps: dict[Step, tuple[int, list[int], bool]] = {}
         self._weights: Counter[Step] = Counter()
+        self._in_outage: set[Step] = set()
+        """The steps that an outage has kept from being merged in time."""
         self._faults: list[Fault] = []
         self._is_healed = self._was_quit_known = False
         self._useful_s = 0.0
@@ -55,7 +57,7 @@ class Oracle:
         self._ended: set[int] = set()
         self._ends: set[float] = set()
         """The shares of the config at which scripts have ended by themselves."""
-        self._has_begun_again = self._has_seen_end = False
+        self._has_begun_again = self._has_seen_end = self._seems_run_out = False
         self._stopped: list[str] = []
         self.num_unleased = 0
         """The samples that sites have drawn while they couldn't get a lease."""
@@ -67,6 +69,9 @@ class Oracle:
         self._useful_s = max(self._useful_s, self._clock.now_s)
         if fault.kind in ("cut", "syncer"):  # max_alone_s is the limit for that
             self._useful_s += min(fault.for_s, MAX_ALONE_S)
+            lives = {name: life for name, life, _ in self._steps}  # the latest of each site
+            current = (step for step in self._steps if step[1] == lives[step[0]])
+            self._in_outage |= {step for step in current if self._weights[step] < 1}
         if fault.kind == "pause" and fault.for_s < MAX_HELD_S:  # it makes one round longer
             self._useful_s += fault.for_s
         if fault.kind == "cut" and fault.for_s > MAX_AWAY_S and fault.site not in self._ended:
@@ -101,15 +106,20 @@ class Oracle:
             self._leaders.remove(site)
             self._has_begun_again |= not self._leaders
 
-    def loop_ended(self, site: int, share: float) -> None:
+    def loop_ended(self, site: int, share: float, num_steps: int, is_cut_off: bool) -> None:
         self._ended.add(site)
-        self._ends.add(share)
+        if share < 1 or not is_cut_off:  # the run may be over before it can hear of this
+            self._ends.add(share)
+        # Stopping early after exactly the config's steps looks like a trainer that has run out.
+        self._seems_run_out |= num_steps == self._case.steps_of(self._machines[site])
 
     def showed_life(self) -> None:
         self._useful_s = max(self._useful_s, self._clock.now_s)
 
     def trained(self, site: int, step: Step, samples: list[int], is_cut_off: bool) -> None:
         self._steps[step] = self._machines[site].dataset, samples, is_cut_off
+        if is_cut_off:
+            self._in_outage.add(step)
 
     def merged(self, step: Step, weight: float) -> None:
         self._weights[step] += weight  # type: ignore[assignment]
@@ -208,7 +218,8 @@ class Oracle:
         elif code == INCOMPLETE:
             # Slices that a loop has trained, and then lost, stay missed.
             may_miss = case.way == "sliced" and self._has_lost_work_in_outage()
-            if not (self._has("down") or may_miss):
+            has_run_out = case.way not in LOOPS and self._seems_run_out
+            if not (self._has("down") or may_miss or has_run_out):
                 raise Broken("4: incomplete, although nobody has stopped it")
         else:
             raise Broken(f"exit {code}")
@@ -238,8 +249,7 @@ class Oracle:
         return any(each.quits_at in self._ends for each in self._case.machines)
 
     def _has_lost_work_in_outage(self) -> bool:
-        steps = self._steps.items()
-        return any(is_cut_off and self._weights[step] < 1 for step, (_, _, is_cut_off) in steps)
+        return any(self._weights[step] < 1 for step in self._in_outage)
 
     def _check_numbers(self, status: Status, amounts: dict[int, float]) -> None:
         """Promise 7."""
@@ -271,7 +281,8 @@ class Oracle:
         num_lost = max(0, self._num_loops - case.M) + len(self._faults) + self._is_healed * case.M
         slack = self._first_samples() + unheard + 48 * (2 * case.M + num_lost * UNMERGED_STEPS)
         is_late = any(each.comes_s > 5 for each in case.machines) or num_lost
-        lead = 48 * H * (case.M - 1) if case.way == "non_iid" else 0  # a round at each faster site
+        has_shares = case.way in ("own", "non_iid")
+        lead = 48 * H * (case.M - 1) * has_shares  # a round at each faster site
         if sum(amounts.values()) > due + slack + lead and not (case.way == "non_iid" and is_late):
             raise Broken(f"3: the run is {sum(amounts.values()) / due:.0%} of its config")
         may_repeat = case.way in OWN_DATA  # a restart reshuffles, and shards have no leases

@@ -187,6 +187,7 @@ class Site(LearnerNode):
         self.kill()
         self._launches += 1
         self._stamp, self.node, self._restarts = self.part.stamp, NodeState(), Restarts(False)
+        self._attempt = Attempt()
         self._last_poll, self._silent_since_s = Poll({}), FOR_EVER_S
         self.phase = "waiting"
         wait_s = max(0.0, comes_s - self.world.clock.now_s)
@@ -230,7 +231,12 @@ class Site(LearnerNode):
     def _exit(self, reason: ExitReason) -> None:
         self.kill()
         self._launches += 1
-        self.node = changed(self.node, is_sent_home=reason.is_sent_home, has_learner=False)
+        self.node = changed(
+            self.node,
+            is_sent_home=reason.is_sent_home,
+            has_learner=False,
+            finished_steps=self._attempt.finished_steps,
+        )
         self.phase = PartState.of_folder("", str(reason.code), "").phase
         self.world.oracle.site_exited(self.number, reason)
         if reason.code == site.MISTAKE and not reason.is_sent_home and self._reaches_the_syncer:
@@ -414,6 +420,8 @@ class Site(LearnerNode):
         if self.has_stopped:  # `step` only returns when the run has more for it to do
             self._after(1.0, self._end_loop)
             return
-        self.world.oracle.loop_ended(self.number, self.machine.quits_at or case.stops_at or 1.0)
+        share = self.machine.quits_at or case.stops_at or 1.0
+        is_cut_off = self.world.syncer.alive and not self._reaches_the_syncer
+        self.world.oracle.loop_ended(self.number, share, self.step, is_cut_off)
         self._report(PartDone(self.step, case.waits_for_model or case.way not in LOOPS))
         self._leave_with(0, 25.0 + 2 * state.run.sync_interval * self.step_s, is_done=True)
