@@ -10,6 +10,8 @@ from contract.play import play, play_with
 
 pytestmark = pytest.mark.slow
 
+KNOWN_FAILURES = (4001457, 4002832)
+"""An evaluation of over an hour at the very end suspends the run. This list may only shrink."""
 ONCE_FAILED = (
     *(285, 364, 493, 502, 542, 621, 864, 1109, 200218, 200324, 200757, 200810, 201158, 201695),
     *(201782, 202096, 202276, 302398, 311815, 312008, 317220, 325514, 344772, 344977, 348403),
@@ -22,6 +24,11 @@ ONCE_FAILED = (
 def test_job_keeps_the_contract(seed: int) -> None:
     played = play(seed)
     assert not played.broken, played
+
+
+@pytest.mark.parametrize("seed", KNOWN_FAILURES)
+def test_known_failure_is_moved_to_the_other_list_once_it_is_fixed(seed: int) -> None:
+    assert play(seed).broken.startswith("4: suspended")
 
 
 def test_restarted_loop_does_not_stand_in_for_a_site_with_other_data() -> None:
