@@ -167,7 +167,7 @@ class JobWorld(World):
     def _start_sites(self, core: LaunchCore) -> None:
         has_own_data = len({self.sites[name].plan.job.data.source for name in self.listed}) > 1
         due = core.due()
-        for action in core.before_restart(due):
+        for action in core.unheard_ends(due):
             self._carry_out(action)
         if due or core.is_suspended:
             self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
@@ -175,7 +175,7 @@ class JobWorld(World):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))
         core.status = self.status()
-        for part in core.without_spare(due):
+        for part in core.needed(due):
             site = self.sites[part.name]
             site.is_lost = False
             site.launch(

@@ -177,7 +177,7 @@ def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued()
     core.states["b"] = core.states["b"]._replace(phase="waiting")
     core.status = status("training")
     assert core.due() == []
-    assert core.before_restart([core.parts["a"]]) == [ToPart("finish", "a")]
+    assert core.unheard_ends([core.parts["a"]]) == [ToPart("finish", "a")]
     core.status = status("suspended")
     assert core.due() == [core.parts["a"]]
 

@@ -84,15 +84,20 @@ def summary_lines(status: Status, best: str = "") -> list[str]:
     rest = account.cost - sum(site.cost for site in account.sites.values())
     if 0.01 <= rest < account.cost:
         lines.append(f"traffic, other machines and times without a syncer cost {rest:.2f}")
-    # What a site had trained when the syncer went away may never have been reported.
     if status.get("trained") and not status.get("has_earlier_run"):
-        at_most = "at most " if status.get("epoch", 1) > 1 else ""
-        lines.append(f"{at_most}{share_merged(status)} of what the sites trained is in the model")
+        lines.append(_kept_work(status))
     if outcome_in(status) == "complete" and status.get("is_work_divided"):
         lines.append(account.comparison(short_duration))
     lines += data_seen(status)
     lines.append(best and f"the best checkpoint is {best}")
     return [f"  {printable(line)}" for line in lines if line]
+
+
+def _kept_work(status: Status) -> str:
+    text = f"{share_merged(status)} of what the sites trained is in the model"
+    # What a site had trained when the syncer went away may never have been reported.
+    is_exact = status.get("epoch", 1) == 1
+    return text if is_exact else f"{text}, as far as the restarted syncer has heard"
 
 
 def share_merged(status: Status) -> str:

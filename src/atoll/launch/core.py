@@ -169,7 +169,7 @@ class LaunchCore:
 
     def _is_current(self, part: Part) -> bool:
         state = self.state_of(part.name)
-        if self.continues or not self._is_same(part):
+        if not self._is_same(part):
             return False
         if state.phase == "over" and not part.is_syncer:
             # A new syncer may have a larger budget. And if the run is stuck, a site that has
@@ -178,19 +178,21 @@ class LaunchCore:
             return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_going)
         return state.is_active or state.phase == "over"
 
-    def before_restart(self, sites: Collection[Part]) -> list[ToPart]:
-        """What the syncer has to hear before these sites start again, and forget it."""
-        same = [part.name for part in sites if self._is_same(part)]
-        unheard = [] if self.continues else filter(self._is_end_unheard, same)
-        return [ToPart("finish", name) for name in unheard]
+    def unheard_ends(self, due: Collection[Part]) -> list[ToPart]:
+        """The syncer has to hear of a finished loop before a restart makes its site forget it."""
+        return [ToPart("finish", name) for name in self._same(due) if self._is_end_unheard(name)]
 
-    def without_spare(self, sites: Collection[Part]) -> list[Part]:
-        """Once the run knows its sites, only those that it doesn't need still count as finished."""
-        spare = () if self.continues else self.status.get("finished", ())
-        return [part for part in sites if part.name not in spare or not self._is_same(part)]
+    def needed(self, due: Collection[Part]) -> list[Part]:
+        """Without the finished sites that the syncer has decided to leave alone (`loops.spare`)."""
+        spare = {*self._same(due)} & {*self.status.get("finished", ())}
+        return [part for part in due if part.name not in spare]
+
+    def _same(self, parts: Collection[Part]) -> list[str]:
+        return [part.name for part in parts if self._is_same(part)]
 
     def _is_same(self, part: Part) -> bool:
-        return self.state_of(part.name).stamp == part.stamp
+        """Whether a start would only repeat what the part has run."""
+        return not self.continues and self.state_of(part.name).stamp == part.stamp
 
     def await_sites(self, now_s: float) -> None:
         """The sites have been started."""

@@ -154,11 +154,11 @@ class Launch:
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
-        for action in self.core.before_restart(sites):
+        for action in self.core.unheard_ends(sites):
             self._carry_out(action)
         self._list_sites(self._watcher, are_new=bool(sites))
         self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
-        sites = self._preparation.connect(self.core.without_spare(sites))
+        sites = self._preparation.connect(self.core.needed(sites))
         at_once(self._restart, sites)
         self._show_cards(sites)
         self.core.await_sites(time.monotonic())

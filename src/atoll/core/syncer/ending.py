@@ -12,8 +12,8 @@ example with sites a and b, of which b has slow steps:
 **Only a few fragments are called at a time.** Otherwise the mergers would have to hold every site's
 whole model. If even those don't fit, what has arrived is merged first, and the rest afterwards.
 
-**Waiting has one limit**: the time that a loop may go without a step (`progress.patience_s`), plus
-the measured time for its bytes, unless its link is hopeless (`stalls.py`). A site that is cut off
+**Waiting has one limit**: the time that a loop may show no life (`progress.patience_s`), plus the
+measured time for its bytes, unless its link is hopeless (`stalls.py`). A site that is cut off
 meanwhile gets `max_away_s` to come back. The run then ends without that work, and says how much is
 missing.
 """
@@ -78,11 +78,14 @@ def _limit_s(
     if member.state == AWAY:  # if it was gone before, the others have made up for its work
         return member.since_s + run.max_away_s if member.since_s >= state.finishing_s else 0.0
     patience_s = progress.patience_s(settings, run, member)
+    # An evaluation may take any time, unless the user wants the run to stop.
+    is_urgent = state.stop is not None and state.stop.cause == "stopped"
+    active_s = member.stepped_s if is_urgent else max(member.stepped_s, member.alive_s)
     if member.said.steps_ahead:
-        return member.stepped_s + patience_s
+        return active_s + patience_s
     # Count from the first call that it hasn't answered, or a stuck site would delay every fragment.
     owed = [other for other in state.fragments if other.in_last_round and _owes(other, member)]
-    since_s = max(member.stepped_s, min(other.last_call_s for other in owed))
+    since_s = max(active_s, min(other.last_call_s for other in owed))
     turns_s = 2 * AT_ONCE * (member.arrive_s + member.said.fetch_s)  # these include latency
     bytes_s = min(intervals.all_bytes_s(member, run), run.patience_s + AT_ONCE * run.fragment_s)
     return since_s + patience_s + max(turns_s, bytes_s)

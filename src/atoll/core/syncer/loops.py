@@ -109,16 +109,19 @@ def ends_of(state: SyncerState) -> list[LoopEnd]:
 def is_guess_right(state: SyncerState) -> bool:
     """Whether the loops have a planned length, and no loop has shown it to be wrong."""
     ends = ends_of(state)
-    if not state.length.planned or any(
-        seat.end.is_early and seat.end.work != _planned(state, seat)
-        for seat in state.seats.taken.values()
-        if seat.end is not None and seat.end in ends
-    ):
+    ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
+    if not state.length.planned or not all(_has_planned_length(state, seat) for seat in ended):
         return False
     return not any(
         ENOUGH * (member.own_steps - 1) > _seat_of(state, member).plan.job.total_steps
         for member in _whole(state)
     )
+
+
+def _has_planned_length(state: SyncerState, seat: Seat) -> bool:
+    """A loop that has resumed from a checkpoint has few steps, but its seat has all of them."""
+    assert seat.end is not None
+    return not seat.end.is_early or seat.end.work == _planned(state, seat)
 
 
 def share_of_leader(state: SyncerState) -> float | None:

@@ -129,7 +129,7 @@ def sent_step(member: Member, fragment: Fragment) -> int:
 
 
 def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
-    """How long after its last step a loop counts as hung."""
+    """How long after its last sign of life a loop counts as hung."""
     if member.said.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.

@@ -726,7 +726,8 @@ class SyncerState:
         self.listed, self.lists_own_data = names, "has_own_data" in fields
         self.idle_since_s, self.stopped_why = NEVER, ""
         for name in names:  # `atoll up` tells us again if it leaves a finished site alone
-            self.sites.get(name, TrustedSite()).has_finished = name in spare
+            if name in self.sites:
+                self.sites[name].has_finished = name in spare
             if name in self.given_up:
                 self.missing[name] = Missing(self.now_s, STARTING_AGAIN)
 
@@ -738,8 +739,7 @@ class SyncerState:
             reached = int(fields["left_at"])
             old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
             old.site, old.is_whole, site.seat = "", False, number
-            seat = self.seats.taken.setdefault(number, Seat("", old.plan, old.dataset))
-            seat.site = name
+            self.seats.taken.setdefault(number, Seat(name, old.plan, old.dataset)).site = name
         seat = self.seats.taken[number]
         seat.is_whole, seat.began_at = "is_whole" in fields, float(fields["began_at"])
         self.loops.have_begun_again |= seat.is_whole and seat.began_at > 0

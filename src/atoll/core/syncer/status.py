@@ -316,7 +316,7 @@ def _why_idle(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     if not names:
         return ""
     left_s = max(0.0, state.idle_since_s + run.max_held_s - state.now_s)
-    text = f"waiting for {enumerated(names)} to train its part"
+    text = f"waiting for {enumerated(names)} to train the rest"
     if state.held_since_s != NEVER:
         text = f"the model is held, because the data of {enumerated(names)} is missing"
     can_retire = names[0] in state.sites and shares.are_in_force(state, run)
