@@ -162,6 +162,26 @@ def test_restarted_loop_goes_on_where_its_seat_was_at_the_others_rate(down_s: fl
     scripts.assert_each_sample_once(num_lost_steps=6)
 
 
+def test_restarted_loop_trains_on_beside_the_other_if_nothing_divides_the_work() -> None:
+    scripts = Scripts(1, 1, allow_duplicate_work=True)
+    scripts.plans = dict.fromkeys("ab", loop(least_rows=32))
+    run = scripts.run.go(40)
+    run["b"].kill()
+    run["b"].revive()
+    scripts.finish()
+    assert 50 < run["b"].step < 70
+
+
+def test_loop_that_changes_seats_does_not_train_its_last_slices_again() -> None:
+    scripts = Scripts(4, 4, 4, max_away_s=30)
+    run = scripts.run.go(100)
+    for name in "bc":
+        run[name].kill()
+    run.go(10)["b"].revive()
+    scripts.finish()
+    scripts.assert_each_sample_once(num_lost_steps=6)
+
+
 def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
     scripts = Scripts(4, 4)
     run = scripts.run
