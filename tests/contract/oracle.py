@@ -59,6 +59,9 @@ class Oracle:
         """The shares of the config at which scripts have ended by themselves."""
         self._has_begun_again = self._has_seen_end = self._seems_run_out = False
         self._stopped: list[str] = []
+        self._errors: defaultdict[int, list[float]] = defaultdict(list)
+        """For each site, the steps at which its script has raised an exception."""
+        self._has_repeated_error = False
         self.num_unleased = 0
         """The samples that sites have drawn while they couldn't get a lease."""
 
@@ -112,6 +115,19 @@ class Oracle:
             self._ends.add(share)
         # Stopping early after exactly the config's steps looks like a trainer that has run out.
         self._seems_run_out |= num_steps == self._case.steps_of(self._machines[site])
+
+    def raised(self, site: int, own_steps: int) -> None:
+        """A plain loop starts again from its beginning, and a trainer from where the run is."""
+        case, step = self._case, float(own_steps)
+        if case.way not in LOOPS:
+            lives = {name: life for name, life, _ in self._steps}
+            kept = sum(
+                len(samples) * (1 if each[1] == lives[each[0]] else self._weights[each])
+                for each, (_, samples, _) in self._steps.items()
+            )
+            step = kept / (max(each.batch_size for each in case.machines) * case.accumulation)
+        self._has_repeated_error |= any(abs(step - other) < 1 for other in self._errors[site])
+        self._errors[site].append(step)
 
     def showed_life(self) -> None:
         self._useful_s = max(self._useful_s, self._clock.now_s)
@@ -241,7 +257,8 @@ class Oracle:
         was_alone = self._has("cut", "syncer", longer_than_s=0.9 * MAX_ALONE_S)
         has_lost_loop = case.way in LOOPS and self._has_lost_work_in_outage()
         crashes = Counter(each.site for each in self._faults if each.kind in CRASHES)
-        is_faulty = bool(case.bug) or self._has_quit or max(crashes.values(), default=0) >= 3
+        keeps_crashing = self._has_repeated_error or max(crashes.values(), default=0) >= 3
+        is_faulty = bool(case.bug) or self._has_quit or keeps_crashing
         return any((is_faulty, is_very_late, is_gone, has_hung, was_alone, has_lost_loop))
 
     @property

@@ -295,6 +295,7 @@ class Site(LearnerNode):
         if self.is_training:
             run_step = round(self.core.state.run.done * self.core.state.run.budget)
             position = position_of(self.plan, self.step, run_step)
+            self.world.oracle.raised(self.number, self.step)
             self._report(
                 PartDone(self.step, False, True, position) if is_caught else Crashed(position)
             )
