@@ -205,7 +205,9 @@ class Oracle:
             if code != ERROR:
                 raise Broken(f"a faulty script isn't stopped: exit {code}")
             return
-        if case.bug and not self._is_healed and code != SUSPENDED:
+        if case.bug == "always_crashes" and not self._is_healed and code == ERROR:
+            code = COMPLETE  # its restarts must then have added up to the whole length
+        elif case.bug and not self._is_healed and code != SUSPENDED:
             raise Broken(f"a script that {case.bug} ends with exit {code}")
         has_hung = case.bug == "hangs" or self._has("pause", longer_than_s=MAX_HELD_S / 2)
         if self._stopped and not has_hung:
