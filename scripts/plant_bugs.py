@@ -23,7 +23,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 STAGES = ("test", "test-slow", "test-scenarios", "test-simulated")
 """The targets of CI that run tests."""
-NO_SETUP = ("--assume-old=.venv/.atoll-ready", "--assume-old=.venv/.atoll-extras")
+VENV = ROOT / ".venv"
+"""The copy gets this path. Through a link, processes wouldn't find `tests/warm`'s server."""
+NO_SETUP = (f"--assume-old={VENV}/.atoll-ready", f"--assume-old={VENV}/.atoll-extras")
 """A setup would install the copy into our own environment."""
 TIMEOUT_S = 120
 """For the nearest tests: a bug may make one hang."""
@@ -60,7 +62,6 @@ def main(words: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="atoll-bugs-") as folder:
         copy = Path(folder, "atoll")
         shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".venv", "build", ".*_cache"))
-        (copy / ".venv").symlink_to(ROOT / ".venv")
         for bug in bugs:
             began_s = time.monotonic()
             stage, test = search(bug, copy)
@@ -90,7 +91,7 @@ def search(bug: Bug, copy: Path) -> tuple[str, str]:
 def first_failure(stage: str, tests: str, copy: Path) -> str:
     """Run a stage, or only these of its tests. Returns the test that has failed, if any."""
     flags = f"-n 0 --timeout {TIMEOUT_S} {tests}" if tests else ""
-    command = ["make", *NO_SETUP, stage, f"PYTEST_FLAGS=-x {flags}"]
+    command = ["make", *NO_SETUP, stage, f"VENV={VENV}", f"PYTEST_FLAGS=-x {flags}"]
     environment = {**os.environ, "MAKEFLAGS": ""}
     done = subprocess.run(
         command, cwd=copy, env=environment, capture_output=True, text=True, check=False
