@@ -250,6 +250,8 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
 def test_run_that_was_taken_down_goes_on_from_its_model(
     store: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A shared folder takes a second. A round of a hundred steps would be merged as after an outage.
+    Path("train.py").write_text(TRAIN.replace("sleep(0.2)", "sleep(0.05)"))
     up = ("up", "--name", "reef", "--site", "here", *store)
     assert command(*up, "--steps", 300, "--", "python", "train.py") == 0
     assert command("down", "reef", "--out", "models/first") == 0
@@ -526,7 +528,7 @@ def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
         ("python", "try: {}[0]\nexcept KeyError as error: raise OSError from error", 1, {2}),
         # Its last round can't be sent, which may be more than 5% of so short a run.
         ("torchrun --nproc-per-node 2", "assert os.environ['RANK'] != '0'", 1, {2, 3}),
-        ("python", "    assert step < 40", 2, {2}),
+        ("python", "    assert step < 25", 2, {3}),
         (
             "python",
             "    step < 40 or os.path.getsize('starts') > 2 or os.kill(os.getpid(), 9)",
