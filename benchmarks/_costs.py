@@ -15,16 +15,16 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from atoll.common.observe.tape.read import Tape, Tapes, read_tapes
+from atoll.common.observe.tape.verify import played
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.learner.state import LearnerState
+from atoll.core.method.roster import LIVE
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.roster import LIVE
 from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.report import KILL, Fault, Report
-from atoll.observe.tape.read import Tape, Tapes, read_tapes
-from atoll.observe.tape.verify import played
 
 Life = tuple[str, int]
 """Learner and incarnation."""

@@ -23,11 +23,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.chaos.orders import pid_of
-from atoll.store import StoreError
-from atoll.store.interface import Blobs
-from atoll.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
 
 EVERY_S = 5.0
 SETTLED_S = 20.0

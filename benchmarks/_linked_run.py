@@ -12,11 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import read_invite, write_invite
+from atoll.common.watcher import fetch_status
 from atoll.demo.chaos.network import Links
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import read_invite, write_invite
-from atoll.runs.run_folder import RunFolder, free_port, invite_at
-from atoll.runs.watcher import fetch_status
+from atoll.launcher.config.run_folder import RunFolder, free_port, invite_at
 
 ATOLL = [sys.executable, "-m", "atoll"]
 

@@ -13,19 +13,19 @@ from collections.abc import Callable
 import torch
 from websockets.sync.client import connect
 
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.over_network import NetworkTransport
+from atoll.common.links.transfer_threads import Connection
+from atoll.common.links.transport import TileUpload, in_lane_order
+from atoll.common.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
+from atoll.common.protocol.frames import decode
+from atoll.common.protocol.frames import encode as frame_of
+from atoll.common.protocol.invite import Invite
+from atoll.common.store.log.chain import tile_digest, tile_name
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import FragmentNews, News, Standing
-from atoll.core.syncer.state import INITIAL
+from atoll.core.method.state import INITIAL
 from atoll.learner.run_terms import FirstContact
-from atoll.links.endpoint import endpoint_of
-from atoll.links.over_network import NetworkTransport
-from atoll.links.transfer_threads import Connection
-from atoll.links.transport import TileUpload, in_lane_order
-from atoll.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
-from atoll.protocol.frames import decode
-from atoll.protocol.frames import encode as frame_of
-from atoll.protocol.invite import Invite
-from atoll.store.log.chain import tile_digest, tile_name
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import Codec
 from atoll.tensors.tile_files import TileFile

@@ -18,15 +18,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import Invite, invite_to
+from atoll.common.protocol.passes import Role, new_secret
+from atoll.common.protocol.private import write_private
+from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.proxy import Shape
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import endpoint_of
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import Invite, invite_to
-from atoll.protocol.passes import Role, new_secret
-from atoll.protocol.private import write_private
-from atoll.protocol.tls import make_certificate, write_credentials
 
 SERVE = Path(__file__).parents[1] / "tests" / "syncer" / "serve.py"
 RUN = "bench"
@@ -147,7 +147,7 @@ def family_of(pid: int) -> list[int]:
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # it has just ended
             is_child = int(stat.read_text().rpartition(")")[2].split()[1]) == pid
-            if is_child and "atoll.merger" in stat.with_name("cmdline").read_text():
+            if is_child and "atoll.syncer.merger" in stat.with_name("cmdline").read_text():
                 children.append(int(stat.parent.name))
     return [pid, *children]
 

@@ -42,10 +42,10 @@ from large_syncer import IN_STEP, Rounds, plain_tls, rounded
 from torch import nn
 
 import atoll
-from atoll.runs.run_folder import RunFolder
-from atoll.store.folder import FolderBlobs
-from atoll.store.log.chain import tile_digest
-from atoll.store.log.values import INCREMENTS_AT_ONCE
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.log.chain import tile_digest
+from atoll.common.store.log.values import INCREMENTS_AT_ONCE
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import bytes_of

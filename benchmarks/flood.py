@@ -45,21 +45,21 @@ from websockets.exceptions import WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
 import atoll
+from atoll.common.links import LinkError
+from atoll.common.links.bulk_connection import Request
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.over_network import NetworkTransport
+from atoll.common.protocol.constants import CONTROL, LANE
+from atoll.common.protocol.frames import encode
+from atoll.common.protocol.invite import Invite
+from atoll.common.protocol.passes import Role
+from atoll.common.protocol.tls import CURVE
+from atoll.common.store.log.chain import folded_name
 from atoll.core.messages import Standing
 from atoll.demo.trainer.data import load_batch, load_sources
 from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings
 from atoll.demo.trainer.step import build_optimizer, evaluate, set_learning_rate, train_step
-from atoll.links import LinkError
-from atoll.links.bulk_connection import Request
-from atoll.links.endpoint import endpoint_of
-from atoll.links.over_network import NetworkTransport
-from atoll.protocol.constants import CONTROL, LANE
-from atoll.protocol.frames import encode
-from atoll.protocol.invite import Invite
-from atoll.protocol.passes import Role
-from atoll.protocol.tls import CURVE
-from atoll.store.log.chain import folded_name
 
 MODEL = ModelSettings(context=64)
 BATCH, STEP_S, RATE = 4, 0.3, 3e-3

@@ -18,8 +18,8 @@ from itertools import count, islice
 
 from _common import write_results
 
-from atoll.runs.prediction import PredictedSite, Setup, SyncerPlace, job_of
 from atoll.simulator.jobs import PlayedJob
+from atoll.simulator.prediction import PredictedSite, Setup, SyncerPlace, job_of
 
 LOADS_S = (180, 600, 300, 480, 240, 540, 360, 420)
 ALONE_LOAD_S = 390

@@ -39,9 +39,9 @@ from large_run import WIDTH, command, model_of, new_run
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-from atoll.learner import join
-from atoll.learner.island.zero import FLAT_COPIES
-from atoll.runs.run_folder import RunFolder, free_port
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.learner.distributed.zero import FLAT_COPIES
+from atoll.learner.join import join
 from atoll.tensors.fastest import FASTEST
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))

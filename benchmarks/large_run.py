@@ -36,10 +36,10 @@ from safetensors import safe_open
 from torch import Tensor, nn
 
 import atoll
-from atoll.observe.status import Status
-from atoll.protocol.addresses import Address
-from atoll.runs.run_folder import RunFolder, free_port, invite_at
-from atoll.runs.watcher import fetch_status
+from atoll.common.observe.status import Status
+from atoll.common.protocol.addresses import Address
+from atoll.common.watcher import fetch_status
+from atoll.launcher.config.run_folder import RunFolder, free_port, invite_at
 from atoll.tensors.raw_bytes import byte_view
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))

@@ -41,10 +41,10 @@ from _common import instructions, machine, write_results
 from _scripted import EncodedPseudoGradient, Scripted
 from _syncer import RUN, ScriptedSyncer, disk_reads_bytes, family_of, peak_bytes, process_cpu_s
 
+from atoll.common.links.transport import NUM_CONNECTIONS
+from atoll.common.protocol.passes import Role
+from atoll.common.protocol.tls import client_context, server_context
 from atoll.core.ids import PseudoGradient
-from atoll.links.transport import NUM_CONNECTIONS
-from atoll.protocol.passes import Role
-from atoll.protocol.tls import client_context, server_context
 from atoll.tensors import Layout, TensorSpec, kernels
 from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
 from atoll.tensors.settings import OuterSettings, Rule

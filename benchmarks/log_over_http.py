@@ -30,7 +30,7 @@ import aiohttp
 from _common import machine
 from aiohttp import web
 
-from atoll.protocol.tls import (
+from atoll.common.protocol.tls import (
     client_context,
     make_certificate,
     server_context,

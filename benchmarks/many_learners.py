@@ -36,11 +36,11 @@ from _scripted import STEP_TOKENS, EncodedPseudoGradient, Scripted
 from _syncer import ScriptedSyncer
 
 import atoll
+from atoll.common.links import RefusedError
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import Invite
 from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.proxy import Shape
-from atoll.links import RefusedError
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import Invite
 from atoll.tensors import Layout, TensorSpec
 
 P, SHAPE, NUMEL = 8, (32, 32), 1024

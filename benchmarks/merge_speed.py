@@ -19,7 +19,7 @@ from statistics import median
 import torch
 from _common import instructions, processor, write_results
 
-from atoll.store.log.chain import tile_digest
+from atoll.common.store.log.chain import tile_digest
 from atoll.tensors import Layout, TensorSpec, fused, kernels
 from atoll.tensors.kernels import Kernels
 from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured, products

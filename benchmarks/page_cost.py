@@ -21,10 +21,10 @@ from _common import machine, write_results
 from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import endpoint_of
-from atoll.protocol.constants import HISTORY
-from atoll.protocol.invite import Invite
+from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.protocol.constants import HISTORY
+from atoll.common.protocol.invite import Invite
 
 P, H = 4, 32
 FRAGMENT_NUMEL = 1 << 16

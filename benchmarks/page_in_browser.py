@@ -20,10 +20,10 @@ from statistics import median
 from _common import machine, write_results
 from selenium import webdriver
 
-from atoll.observe.page import document, saved
+from atoll.common.observe.dashboard import document, saved
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
-from observe.page.made_up import history_of
+from common.observe.dashboard.made_up import history_of
 
 PAINTED = """
 const done = arguments[0];

@@ -25,14 +25,14 @@ import torch
 from torch import nn
 
 import atoll
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to
+from atoll.common.protocol.passes import new_secret
+from atoll.common.store.bucket import BucketBlobs
+from atoll.common.store.interface import ANY, Body
+from atoll.common.watcher import fetch_status
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to
-from atoll.protocol.passes import new_secret
-from atoll.runs.watcher import fetch_status
 from atoll.simulator.blobs import MemoryBlobs
-from atoll.store.bucket import BucketBlobs
-from atoll.store.interface import ANY, Body
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, SyncerSettings
 
@@ -95,7 +95,7 @@ def measure(delay_ms: int | None, step_s: float, seconds: float) -> str:
         stores.append(FarBlobs(inner, (delay_ms or 0) / 1000))
         return stores[-1]
 
-    places = ("atoll.links.conversation.store_at", "atoll.store.log.reader.store_at")
+    places = ("atoll.common.links.conversation.store_at", "atoll.common.store.log.reader.store_at")
     patched = [mock.patch(each, open_store) for each in places if delay_ms is not None]
     for patch in patched:
         patch.start()

@@ -36,10 +36,10 @@ from _syncer import ScriptedSyncer
 from torch import nn
 
 import atoll
-from atoll.learner import Learner
-from atoll.learner.island.jobs import CutJob, Job, Jobs
-from atoll.protocol.invite import write_invite
-from atoll.runs.run_folder import free_port
+from atoll.common.protocol.invite import write_invite
+from atoll.launcher.config.run_folder import free_port
+from atoll.learner.distributed.operations import CutJob, Job, Jobs
+from atoll.learner.learner import Learner
 
 SEED = 0
 QUIET = {"M": 1, "P": 4, "H": 1 << 40}

@@ -40,7 +40,7 @@ from atoll.demo.trainer.data import load_batch, load_sources
 from atoll.demo.trainer.model import Decoder, build_model
 from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings
 from atoll.demo.trainer.step import build_optimizer, train_step
-from atoll.learner import Learner
+from atoll.learner.learner import Learner
 
 SEED = 0
 MODEL = ModelSettings(dim=512, num_layers=8, num_heads=8, context=16)

@@ -37,8 +37,8 @@ from _common import Spread, machine, spread, write_results
 from _scripted import EncodedPseudoGradient, Scripted, layout_of
 from _syncer import ScriptedSyncer
 
-from atoll.links.transport import NUM_CONNECTIONS
-from atoll.protocol.invite import Invite
+from atoll.common.links.transport import NUM_CONNECTIONS
+from atoll.common.protocol.invite import Invite
 
 SEED = 0
 PROTOCOL = {"M": 1, "P": 1, "H": 2, "silence_s": 3600.0, "first_round_s": 600.0}

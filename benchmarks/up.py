@@ -24,9 +24,9 @@ from typing import Any
 
 from _common import machine, write_results
 
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import read_invite
-from atoll.runs.watcher import fetch_status
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import read_invite
+from atoll.common.watcher import fetch_status
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "scripts"))
 from lab import ACTIVATE, ROOT, Lab, lab, wait_until, why_not

@@ -33,12 +33,12 @@ from _common import machine, write_results
 from _syncer import ScriptedSyncer, busy_cores_s, process_cpu_s
 
 import atoll
+from atoll.common.protocol.invite import write_invite
 from atoll.demo.trainer.data import load_batch, load_sources
 from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import ModelSettings, TrainSettings
 from atoll.demo.trainer.step import build_optimizer, train_step
-from atoll.learner import Learner
-from atoll.protocol.invite import write_invite
+from atoll.learner.learner import Learner
 
 SEED = 0
 AIM = 0.98

@@ -88,7 +88,7 @@ def evaluate(model: GPT, loader: DataLoader[tuple[Tensor, Tensor]]) -> float:
     return torch.stack(losses).mean().item()
 
 
-def train(model: GPT, learner: atoll.learner.Learner, text: Tensor, num_workers: int) -> None:
+def train(model: GPT, learner: atoll.Learner, text: Tensor, num_workers: int) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE, betas=(0.9, 0.95))
     # atoll: the schedule follows the run's progress, even after a restart
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, atoll.lr_lambda(warmup_then_cosine))

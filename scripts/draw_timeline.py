@@ -1,6 +1,6 @@
 """Draw docs/pictures/timeline.svg: one round of one fragment, from the call to the install.
 
-The times are those of the example in `src/atoll/core/syncer/quorum.py`: a step takes a second,
+The times are those of the example in `src/atoll/core/method/quorum.py`: a step takes a second,
 uploads take 2 s and 4 s, the merge half a second and the download a second.
 """
 

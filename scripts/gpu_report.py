@@ -27,7 +27,7 @@ def checks(device: str, num_devices: int) -> dict[str, str]:
     if num_devices > 1:
         torchrun = f"torch.distributed.run --standalone --nproc-per-node {num_devices}"
         found[f"{num_devices} devices"] = f"{torchrun} -m {doctor}"
-    return found | {"tests": "pytest -q --tb=short tests/learner/island/test_cuda.py"}
+    return found | {"tests": "pytest -q --tb=short tests/learner/distributed/test_cuda.py"}
 
 
 def outcome(arguments: str) -> tuple[bool, str]:

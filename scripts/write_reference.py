@@ -19,8 +19,8 @@ import typer
 
 from atoll.cli import COMMANDS, GROUPS, HIDDEN, build_app, load
 from atoll.cli.summary import RunSummary, SiteSummary
-from atoll.runs.run_file import SYNCER_TABLES, TOP_LEVEL_KEYS, parse, table_of, to_plain
-from atoll.runs.sites import LaunchTable, SiteTable
+from atoll.launcher.config.run_file import SYNCER_TABLES, TOP_LEVEL_KEYS, parse, table_of, to_plain
+from atoll.launcher.config.sites import LaunchTable, SiteTable
 from atoll.syncer.settings import SyncerSettings
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"

@@ -26,7 +26,7 @@ from bandwidth_formulas import (
     need_of,
     needed_bytes_s,
 )
-from common import OTHERS, OURS, QUIET, THIRD, parser_of, picture, write_results
+from harness import OTHERS, OURS, QUIET, THIRD, parser_of, picture, write_results
 
 WAITING: tuple[System, ...] = ("data-parallel", "diloco", "streaming")
 HEADROOM = 1.1

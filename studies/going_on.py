@@ -21,10 +21,10 @@ import tomli_w
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
-from atoll.launch.earlier_model import note_in
-from atoll.runs.run_folder import RUNS, invite_at
-from atoll.runs.watcher import fetch_status
-from common import call, parser_of, write_results
+from atoll.common.watcher import fetch_status
+from atoll.launcher.config.run_folder import RUNS, invite_at
+from atoll.launcher.earlier_model import note_in
+from harness import call, parser_of, write_results
 from own_data.tasks import definitions
 
 MODEL, NUM_HELD_OUT = "distilbert/distilgpt2", 200

@@ -28,7 +28,7 @@ from chips.island import (
     rigid_island,
 )
 from chips.measure import DAY_S, Goodput, Share, measure
-from common import parser_of, picture, write_results
+from harness import parser_of, picture, write_results
 
 NUM_CHIPS: Final = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
 Row = tuple[str, int]

@@ -28,7 +28,7 @@ from chips.fleet import (
     method_of,
 )
 from chips.island import CHIPS, ChipIsland, Site, elastic_island
-from common import OURS, PALE, parser_of, picture, write_results
+from harness import OURS, PALE, parser_of, picture, write_results
 
 LEARNERS: Final = 8
 SLOWER: Final = 0.18

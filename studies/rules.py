@@ -20,10 +20,11 @@ from unittest.mock import patch
 import torch
 
 import atoll
+from atoll.core.method import intervals, weights
+from atoll.core.method.sync_interval import Timing
 from atoll.core.scaling import Scaling
-from atoll.core.sync_interval import Timing
-from atoll.core.syncer import intervals, scaling, weights
-from common import SEEDS, parser_of, thin_link, write_results
+from atoll.core.workload import learning_rate as scaling
+from harness import SEEDS, parser_of, thin_link, write_results
 from recipe.tasks import Decoder
 from same_config.tasks import Encoder
 

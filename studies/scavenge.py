@@ -27,7 +27,7 @@ from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
 from chips.fleet import ENDLESS_TOKENS, PROTOCOL, method_of
 from chips.island import CHIPS
-from common import OTHERS, OURS, PALE, parser_of, picture, write_results
+from harness import OTHERS, OURS, PALE, parser_of, picture, write_results
 
 PUBLISHED: Final = {0.0: 1.0, 0.25: 0.90, 0.5: 0.83, 1.0: 0.75, 3.0: 0.62}
 """Training time of Decoupled DiLoCo by extra compute."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from atoll.store.disk import Buffer, Disk
+from atoll.common.store.disk import Buffer, Disk
 
 NEVER = 1 << 62
 UNLIMITED_BYTES = 1 << 62

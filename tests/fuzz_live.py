@@ -41,16 +41,16 @@ from torch import nn  # noqa: E402
 from websockets.exceptions import WebSocketException  # noqa: E402
 
 import atoll  # noqa: E402
+from atoll.common.protocol import WireError  # noqa: E402
+from atoll.common.protocol.constants import PROTOCOL  # noqa: E402
+from atoll.common.protocol.frames import encode  # noqa: E402
+from atoll.common.protocol.invite import invite_to  # noqa: E402
+from atoll.common.protocol.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
+from atoll.common.protocol.passes import Role, issue  # noqa: E402
+from atoll.common.store import StoreError  # noqa: E402
+from atoll.common.store.folder import FolderBlobs  # noqa: E402
 from atoll.core.ids import PseudoGradient, PseudoGradientId  # noqa: E402
 from atoll.core.messages import Standing  # noqa: E402
-from atoll.protocol import WireError  # noqa: E402
-from atoll.protocol.constants import PROTOCOL  # noqa: E402
-from atoll.protocol.frames import encode  # noqa: E402
-from atoll.protocol.invite import invite_to  # noqa: E402
-from atoll.protocol.letters import IN, Asked, Letter, Postbox, seal  # noqa: E402
-from atoll.protocol.passes import Role, issue  # noqa: E402
-from atoll.store import StoreError  # noqa: E402
-from atoll.store.folder import FolderBlobs  # noqa: E402
 from atoll.tensors import Layout  # noqa: E402
 from atoll.tensors.tiles import HEADER_BYTES  # noqa: E402
 from syncer.client import (  # noqa: E402

@@ -28,7 +28,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from atoll.learner.island import devices
+from atoll.learner.distributed import devices
 
 HOST = torch.device("cpu")
 SEES_LABELS = ("atoll.", "__main__")

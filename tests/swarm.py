@@ -30,11 +30,11 @@ from atoll.core.effects import Effect, Merge
 from atoll.core.events import Listed, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import TRAINING
+from atoll.core.method.weights import term_of
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import progress
-from atoll.core.syncer.weights import term_of
+from atoll.core.workload import progress
 from atoll.simulator.invariants import Violation
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link

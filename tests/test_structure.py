@@ -29,9 +29,6 @@ from structure.rules import Complaint
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "atoll"
 RANKS = rules.parse_ranks(rules.RANKS)
-PACKAGES = frozenset(
-    path.name for path in SOURCE.iterdir() if path.is_dir() and path.name[0] != "_"
-)
 
 
 def sources(package: str = "") -> list[Path]:
@@ -80,10 +77,16 @@ def run_python(program: str, *flags: str) -> subprocess.CompletedProcess[str]:
 # The source follows the rules.
 
 
+def test_every_package_has_a_rank_and_a_folder_of_tests() -> None:
+    packages = {path.parent.name for path in SOURCE.glob("*/__init__.py")}
+    assert packages == {package.partition(".")[0] for package in RANKS}
+    assert [package for package in packages if not (ROOT / "tests" / package).is_dir()] == []
+
+
 def test_packages_only_import_those_below_them() -> None:
     def rule(tree: ast.Module, path: Path) -> Iterable[Complaint]:
-        package = rules.package_of(path, SOURCE)
-        return rules.import_direction(tree, package, RANKS, PACKAGES) if package else ()
+        package = rules.package_of(rules.module_of(path, SOURCE), RANKS)
+        return rules.import_direction(tree, package, RANKS) if package else ()
 
     assert_none(listed(sources(), rule))
 
@@ -98,10 +101,10 @@ def test_adapters_only_use_public_names() -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "import atoll.jobs",
+        "import atoll.learner.adapter",
         "from atoll.learner import join",
-        "from atoll import jobs",
-        "atoll.jobs.site",
+        "from atoll import learner",
+        "atoll.learner.adapter.site",
     ],
 )
 def test_private_name_in_an_adapter_is_found(code: str) -> None:
@@ -110,23 +113,27 @@ def test_private_name_in_an_adapter_is_found(code: str) -> None:
 
 def test_only_the_hooks_import_the_guesses() -> None:
     """The launcher also reads the sites' commands: a site in a queue can't say what data it has."""
+    guesses = "atoll.learner.unedited.guess"
+    paths = set(sources()) - {*sources("learner/unedited"), SOURCE / "__init__.py"}
     imports = {
-        (rules.package_of(path, SOURCE), ".".join(name.split(".")[:3]))
-        for path in sources()
-        for _, name in rules.imported_modules(parse(path))
-        if name.startswith("atoll.guess")
+        (rules.module_of(path, SOURCE), name)
+        for path in paths
+        for _, name in rules.imported_names(parse(path))
+        if name.startswith(guesses)
     }
-    others = {(user, name) for user, name in imports if user and user not in ("auto", "guess")}
-    assert others == {("launch", "atoll.guess.command")}
+    assert imports == {("atoll.launcher.up", f"{guesses}.command.data_source")}
 
 
 def test_modules_import_each_other_in_no_circle() -> None:
     """Not even for types. Only the simulator's world and its nodes may name each other."""
-    names = {path: ".".join(path.relative_to(SOURCE.parent).parts)[:-3] for path in sources()}
+    paths = {rules.module_of(path, SOURCE): path for path in sources()}
     imports = {
-        name.removesuffix(".__init__"): {each for _, each in rules.imported_modules(parse(path))}
-        for path, name in names.items()
-        if name != "atoll.simulator.world"
+        module: {
+            name if name in paths else name.rpartition(".")[0]
+            for _, name in rules.imported_names(parse(path))
+        }
+        for module, path in paths.items()
+        if module not in ("atoll", "atoll.simulator.world")
     }
     TopologicalSorter(imports).prepare()
 
@@ -151,7 +158,12 @@ def test_threads_and_tasks_are_started_in_one_way() -> None:
 
 def test_one_place_deletes() -> None:
     """The stores' drivers only provide the operation."""
-    allowed = ("deleting.py", "store/disk.py", "store/folder.py", "store/bucket.py")
+    allowed = (
+        "deleting.py",
+        "common/store/disk.py",
+        "common/store/folder.py",
+        "common/store/bucket.py",
+    )
     paths = set(sources()) - {SOURCE / name for name in allowed}
     assert_none(listed(sorted(paths), lambda tree, _: rules.deleting(tree)))
 
@@ -166,7 +178,7 @@ def test_other_ways_to_delete_are_found(code: str) -> None:
 
 def test_wire_has_no_sockets() -> None:
     names = ("constants", "frames", "letters", "limits", "model_files", "records")
-    paths = [SOURCE / "protocol" / f"{name}.py" for name in names]
+    paths = [SOURCE / "common" / "protocol" / f"{name}.py" for name in names]
     assert_none(listed(paths, lambda tree, _: rules.wire_imports(tree)))
 
 
@@ -179,9 +191,7 @@ def test_tests_of_the_core_do_not_sleep_or_import_torch() -> None:
 
 
 def test_core_needs_only_the_standard_library() -> None:
-    modules = [
-        ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts) for path in sources("core")
-    ]
+    modules = [rules.module_of(path, SOURCE) for path in sources("core")]
     program = f"""
         import importlib, sys
 
@@ -192,7 +202,7 @@ def test_core_needs_only_the_standard_library() -> None:
                     raise ModuleNotFoundError(f"core must import without {{root}}")
 
         sys.meta_path.insert(0, Bare())
-        for name in {[name.removesuffix(".__init__") for name in modules]}:
+        for name in {modules}:
             importlib.import_module(name)
     """
     done = run_python(program)
@@ -241,12 +251,12 @@ def test_commands_load_no_heavy_package_without_need(tmp_path: Path) -> None:
 
 
 def test_syncer_imports_no_tensors() -> None:
-    paths = [path for path in sources("syncer") if path.stem != "__init__"]
-    modules = [".".join(path.relative_to(SOURCE.parent).with_suffix("").parts) for path in paths]
+    paths = sorted({*sources("syncer")} - {*sources("syncer/merger")})
+    modules = [rules.module_of(path, SOURCE) for path in paths]
     program = f"""
         import sys
         sys.modules.update(torch=None, numpy=None)
-        import atoll.cli.syncer, atoll.merger.on_ray, {", ".join(modules)}
+        import atoll.cli.syncer, atoll.syncer.merger.on_ray, {", ".join(modules)}
     """
     done = run_python(program)
     assert done.returncode == 0, f"tensor work belongs in a merger:\n{done.stderr}"
@@ -312,7 +322,7 @@ def complaints_about(rule: Callable[[ast.Module], Iterable[Complaint]], snippet:
 
 
 def test_ranks_are_parsed_in_order() -> None:
-    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["protocol"] > RANKS["core"]
+    assert RANKS["cli"] > RANKS["learner"] == RANKS["syncer"] > RANKS["common"] > RANKS["core"]
 
 
 @pytest.mark.parametrize(
@@ -322,15 +332,13 @@ def test_ranks_are_parsed_in_order() -> None:
         "import atoll.syncer.service as service",
         "from atoll import syncer",
         "from atoll.syncer import service",
-        "from ..syncer import service",
-        "from .. import syncer",
         "def late():\n    from atoll.cli import main",
-        "from atoll.unheard_of import thing",
+        "from atoll.common.store.log import reader",
     ],
 )
 def test_upward_import_is_found(snippet: str) -> None:
     def rule(tree: ast.Module) -> Iterable[Complaint]:
-        return rules.import_direction(tree, "tensors", RANKS, PACKAGES | {"unheard_of"})
+        return rules.import_direction(tree, "tensors", RANKS)
 
     assert len(complaints_about(rule, snippet)) == 1
 
@@ -341,23 +349,15 @@ def test_upward_import_is_found(snippet: str) -> None:
         "from atoll.core.ids import FragmentId",
         "from atoll.tensors import layout",
         "from atoll.tensors.codecs import encode",
-        "from .codecs import encode",
         "from atoll import __version__",
         "import torch",
     ],
 )
 def test_downward_import_is_allowed(snippet: str) -> None:
     def rule(tree: ast.Module) -> Iterable[Complaint]:
-        return rules.import_direction(tree, "tensors", RANKS, PACKAGES)
+        return rules.import_direction(tree, "tensors", RANKS)
 
     assert complaints_about(rule, snippet) == []
-
-
-def test_package_without_a_rank_is_found() -> None:
-    def rule(tree: ast.Module) -> Iterable[Complaint]:
-        return rules.import_direction(tree, "utils", RANKS, PACKAGES)
-
-    assert len(complaints_about(rule, "x = 1")) == 1
 
 
 @pytest.mark.parametrize(
@@ -368,9 +368,8 @@ def test_package_without_a_rank_is_found() -> None:
         "from time import monotonic",
         "import os.path",
         "import msgspec",
-        "from atoll.protocol import messages",
+        "from atoll.common.protocol import messages",
         "from atoll import tensors",
-        "from ..wire import messages",
     ],
 )
 def test_forbidden_import_of_the_core_is_found(snippet: str) -> None:

@@ -9,9 +9,9 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from atoll.store.interface import Blobs, Body
-from atoll.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
-from atoll.store.log.values import Download, Get, TileReader, TileWriter, write_full
+from atoll.common.store.interface import Blobs, Body
+from atoll.common.store.log.chain import ALL, INCREMENT, Chain, extended, folded_name, version_name
+from atoll.common.store.log.values import Download, Get, TileReader, TileWriter, write_full
 from atoll.tensors.merge import Measured
 from atoll.tensors.published import Published
 from atoll.tensors.raw_bytes import byte_view

@@ -10,36 +10,36 @@ import importlib
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:  # type checkers and editors find the same names here
+    from atoll.common.links import LinkError as LinkError
+    from atoll.common.protocol.invite import Invite as Invite
+    from atoll.common.protocol.invite import read_invite as read_invite
     from atoll.core.job import Assignment as Assignment
     from atoll.core.job import Data as Data
     from atoll.core.job import Job as Job
     from atoll.core.job import RunRules as RunRules
     from atoll.core.job import assign as assign
-    from atoll.guess.training import guess_training as guess_training
-    from atoll.jobs.attach import attach as attach
-    from atoll.jobs.library import Library as Library
-    from atoll.jobs.loaders import data_of as data_of
-    from atoll.jobs.own_files import own_folder as own_folder
-    from atoll.jobs.site import Site as Site
-    from atoll.learner import JoinError as JoinError
-    from atoll.learner import Learner as Learner
+    from atoll.launcher.begin import begin as begin
+    from atoll.launcher.model.follow import FollowedRun as FollowedRun
+    from atoll.launcher.model.follow import follow as follow
+    from atoll.learner.adapter.attach import attach as attach
+    from atoll.learner.adapter.own_files import own_folder as own_folder
+    from atoll.learner.adapter.site import Site as Site
     from atoll.learner.data import DataStream as DataStream
+    from atoll.learner.dataloader.loaders import data_of as data_of
     from atoll.learner.errors import DataError as DataError
     from atoll.learner.errors import DriverDiedError as DriverDiedError
+    from atoll.learner.errors import JoinError as JoinError
     from atoll.learner.errors import LearnerOverError as LearnerOverError
     from atoll.learner.errors import OptimizerError as OptimizerError
     from atoll.learner.errors import TrainingOver as TrainingOver
     from atoll.learner.join import join as join
+    from atoll.learner.learner import Learner as Learner
     from atoll.learner.learning_rate import lr_by_progress as lr_by_progress
     from atoll.learner.learning_rate import lr_lambda as lr_lambda
+    from atoll.learner.library import Library as Library
+    from atoll.learner.patching import wrap as wrap
     from atoll.learner.site_options import SiteOptions as SiteOptions
-    from atoll.links import LinkError as LinkError
-    from atoll.patching import wrap as wrap
-    from atoll.protocol.invite import Invite as Invite
-    from atoll.protocol.invite import read_invite as read_invite
-    from atoll.runs.begin import begin as begin
-    from atoll.runs.follow import FollowedRun as FollowedRun
-    from atoll.runs.follow import follow as follow
+    from atoll.learner.unedited.guess.training import guess_training as guess_training
     from atoll.simulator.training.run import Simulation as Simulation
     from atoll.simulator.training.run import simulate as simulate
     from atoll.simulator.training.site import Failure as Failure
@@ -58,36 +58,36 @@ _PUBLIC: Final[dict[str, str]] = {
     "DataStream": "atoll.learner.data",
     "DriverDiedError": "atoll.learner.errors",
     "Failure": "atoll.simulator.training.site",
-    "FollowedRun": "atoll.runs.follow",
-    "Invite": "atoll.protocol.invite",
+    "FollowedRun": "atoll.launcher.model.follow",
+    "Invite": "atoll.common.protocol.invite",
     "Job": "atoll.core.job",
-    "JoinError": "atoll.learner",
-    "Learner": "atoll.learner",
+    "JoinError": "atoll.learner.errors",
+    "Learner": "atoll.learner.learner",
     "LearnerOverError": "atoll.learner.errors",
-    "Library": "atoll.jobs.library",
-    "LinkError": "atoll.links",
+    "Library": "atoll.learner.library",
+    "LinkError": "atoll.common.links",
     "OptimizerError": "atoll.learner.errors",
     "RunRules": "atoll.core.job",
     "SimulatedSite": "atoll.simulator.training.site",
     "Simulation": "atoll.simulator.training.run",
-    "Site": "atoll.jobs.site",
+    "Site": "atoll.learner.adapter.site",
     "SiteOptions": "atoll.learner.site_options",
     "Task": "atoll.simulator.training.task",
     "TrainingOver": "atoll.learner.errors",
     "Upload": "atoll.simulator.training.site",
     "assign": "atoll.core.job",
-    "attach": "atoll.jobs.attach",
-    "begin": "atoll.runs.begin",
-    "data_of": "atoll.jobs.loaders",
-    "follow": "atoll.runs.follow",
-    "guess_training": "atoll.guess.training",
+    "attach": "atoll.learner.adapter.attach",
+    "begin": "atoll.launcher.begin",
+    "data_of": "atoll.learner.dataloader.loaders",
+    "follow": "atoll.launcher.model.follow",
+    "guess_training": "atoll.learner.unedited.guess.training",
     "join": "atoll.learner.join",
     "lr_by_progress": "atoll.learner.learning_rate",
     "lr_lambda": "atoll.learner.learning_rate",
-    "own_folder": "atoll.jobs.own_files",
-    "read_invite": "atoll.protocol.invite",
+    "own_folder": "atoll.learner.adapter.own_files",
+    "read_invite": "atoll.common.protocol.invite",
     "simulate": "atoll.simulator.training.run",
-    "wrap": "atoll.patching",
+    "wrap": "atoll.learner.patching",
 }
 """Maps each public name to the module that provides it."""
 _RENAMED: Final = {"IslandOptions": "SiteOptions"}

@@ -71,7 +71,8 @@ IN_RUN_FOLDER = (
 )
 """The names of its run file, logs and invites depend on the run: see `RunFolder.delete`."""
 PACKAGES = "atoll-packages"
-"""Beside each folder in it, NAME.files lists what was installed there (`node/bring.py`)."""
+"""Beside each folder in it, NAME.files lists what was installed there (`launcher/node/bring.py`).
+"""
 _IN_REMOTE_PART = (
     *IN_PART,
     *_OF_LEARNERS,

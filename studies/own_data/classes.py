@@ -22,8 +22,8 @@ import torch
 from torch import Tensor
 
 import atoll
-from atoll.core.syncer import shares
-from common import parser_of, write_results
+from atoll.core.workload import shares
+from harness import parser_of, write_results
 from own_data.cases import Cell
 from own_data.tasks import Classifier, Mlp
 

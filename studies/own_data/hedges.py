@@ -1,4 +1,4 @@
-"""Does each precaution in `core/syncer/shares.py` earn its place? For docs/decisions/data.md.
+"""Does each precaution in `core/workload/shares.py` earn its place? For docs/decisions/data.md.
 
     python studies/own_data/hedges.py [--write]
 
@@ -16,11 +16,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
+from atoll.core.method.roster import BUSY, LIVE
+from atoll.core.method.state import SyncerState, TrustedSite
 from atoll.core.settings import RunSettings
-from atoll.core.syncer import shares
-from atoll.core.syncer.roster import BUSY, LIVE
-from atoll.core.syncer.state import SyncerState, TrustedSite
-from common import parser_of, write_results
+from atoll.core.workload import shares
+from harness import parser_of, write_results
 from own_data.cases import Case
 from own_data.classes import DIES, NUM_SEEDS, Row, Split, together
 from own_data.tasks import Classifier, Mlp

@@ -9,7 +9,7 @@ from itertools import product
 from typing import Any
 
 import atoll
-from common import thin_link
+from harness import thin_link
 from own_data.tasks import DecayingGan, Gan, Problem
 from recipe.tasks import Cnn, Decoder
 

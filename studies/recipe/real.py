@@ -24,7 +24,7 @@ import transformers
 import trl
 
 from atoll.demo.trainer.model import to_hf_config
-from common import call, parser_of, write_results
+from harness import call, parser_of, write_results
 from recipe.study import tuned
 from recipe.tasks import COOLDOWN, VOCABULARY, WARMUP, Decoder, english
 

@@ -37,7 +37,7 @@ from torch import Tensor
 
 import atoll
 from atoll.tensors.lifting import lifted
-from common import SEEDS, Runs, figures_of
+from harness import SEEDS, Runs, figures_of
 from own_data.tasks import Problem
 from recipe.cases import GROUPS, Case
 from recipe.tasks import Decoder

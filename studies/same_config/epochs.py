@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import tomli_w
 
-from common import call, parser_of, write_results
+from harness import call, parser_of, write_results
 
 NUM_ROWS, MOST_MISSED = 3200, 0.05
 ONE, TWO = "python", "torchrun --nproc-per-node 2"

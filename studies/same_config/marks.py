@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 
 import atoll
-from common import parser_of, write_results
+from harness import parser_of, write_results
 from same_config.slices import NUM_STEPS, SITE, BatchNorm, Head, Maker, loops, measured
 
 

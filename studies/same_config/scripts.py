@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import psutil
 
-from common import parser_of, write_results
+from harness import parser_of, write_results
 from same_config import script_tasks as tasks
 
 COUNTED = Path(__file__).with_name("counted.py")

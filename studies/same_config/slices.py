@@ -28,7 +28,7 @@ from torch.optim import AdamW, Optimizer
 import atoll
 from atoll.core.scaling import NO_LIMIT
 from atoll.simulator.training.run import Simulation
-from common import parser_of, write_results
+from harness import parser_of, write_results
 from own_data.tasks import Classifier, Mlp, NewModel, Problem
 
 SEEDS = (0, 1, 2)
@@ -143,12 +143,12 @@ def main() -> None:
         add(f"{name}, one half as fast", task, loops(2, 2, least_rows))
         add(f"{name}, smallest slices", task, loops(2, 1, least_rows), 2 * least_rows)
         add(f"{name}, restarted", task, restarted)
-        with patch("atoll.core.syncer.loops.rate_limit", lambda *_: NO_LIMIT):
+        with patch("atoll.core.workload.loops.rate_limit", lambda *_: NO_LIMIT):
             add(f"{name}, restarted, at its own rate", task, restarted)
         add(f"{name}, speeds of 4:1", task, loops(2, 4))
         with (
-            patch("atoll.core.syncer.weights.weight_of", operator.mul),
-            patch("atoll.core.syncer.rounds.weight_of", operator.mul),
+            patch("atoll.core.method.weights.weight_of", operator.mul),
+            patch("atoll.core.method.rounds.weight_of", operator.mul),
         ):
             add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4))
     for factor in (1.0, 0.5):

@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 
 import atoll
-from common import SEEDS, Runs, figures_of, thin_link
+from harness import SEEDS, Runs, figures_of, thin_link
 from same_config.tasks import EncoderWithSgd, FineTune, Head, Lora
 
 Kind = Any

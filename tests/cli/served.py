@@ -11,9 +11,9 @@ from pathlib import Path
 
 import forked
 from atoll.cli import main
-from atoll.protocol.addresses import Address, parse_address
-from atoll.runs.run_file import read_run_file
-from atoll.runs.run_folder import RunFolder
+from atoll.common.protocol.addresses import Address, parse_address
+from atoll.launcher.config.run_file import read_run_file
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.syncer.settings import SyncerSettings
 
 LIMIT_S = 120.0

@@ -12,7 +12,7 @@ from atoll.cli.display import RunDisplay, show_report, view
 from atoll.cli.headline import data_seen
 from atoll.core.syncer.causes import MISSING, sentence
 from atoll.demo.report import Fault, Report
-from atoll.runs.progress import Progress
+from atoll.launcher.progress import Progress
 
 STATUS: Any = {
     "phase": "training",

@@ -18,7 +18,7 @@ from atoll import cli
 class RunFileError(ValueError):
     """A user error, with its fix as an attribute."""
 
-    __module__ = "atoll.runs"
+    __module__ = "atoll.launcher"
     fix = "write steps = 100"
     retryable = False
 
@@ -47,7 +47,7 @@ def test_user_error_is_one_line_and_the_fix(monkeypatch, capsys):
 
 def test_error_is_temporary_unless_it_says_otherwise(monkeypatch):
     class NewError(Exception):
-        __module__ = "atoll.store"
+        __module__ = "atoll.common.store"
 
     assert run(monkeypatch, NewError("nobody has thought about this")) == 1
 

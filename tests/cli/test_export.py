@@ -15,17 +15,17 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to, write_invite
+from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.protocol.passes import new_secret
 from atoll.core.settings import SettingsError
 from atoll.demo.file import parse_demo
 from atoll.demo.trainer.data import load_sources
 from atoll.demo.trainer.model import Decoder, build_model, to_hf_config
 from atoll.demo.trainer.step import evaluate
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to, write_invite
-from atoll.protocol.model_files import ModelFiles
-from atoll.protocol.passes import new_secret
-from atoll.runs.export import Exported, write_model
-from atoll.runs.parameters import Parameters
+from atoll.launcher.model.export import Exported, write_model
+from atoll.launcher.model.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from cli.served import atoll, command, served
@@ -188,7 +188,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
     def fails(*_: object) -> None:
         raise OSError("no room")
 
-    monkeypatch.setattr("atoll.runs.export.save_file", fails)
+    monkeypatch.setattr("atoll.launcher.model.export.save_file", fails)
     with pytest.raises(OSError, match="no room"):
         export(trained[0], "--out", tmp_path / "model")
     assert list(tmp_path.iterdir()) == []
@@ -196,7 +196,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_an_invite_to_a_syncer_that_is_gone_names_the_fix(trained, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("atoll.runs.parameters.FOLLOW_S", 0.2)
+    monkeypatch.setattr("atoll.launcher.model.parameters.FOLLOW_S", 0.2)
     assert export(trained[0] / "run.invite", "--out", tmp_path / "model") == 2
     assert "start its syncer, or use the run's own folder" in capsys.readouterr().err
 
@@ -259,7 +259,7 @@ def test_own_model_with_frozen_tensors_is_partial_until_its_base_is_given(tmp_pa
 
 
 def test_large_model_is_written_in_shards_without_being_held_in_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr("atoll.runs.export.SHARD_BYTES", 3 * 400)
+    monkeypatch.setattr("atoll.launcher.model.export.SHARD_BYTES", 3 * 400)
     alive: list[weakref.ref[torch.Tensor]] = []
 
     class OnDemand(UserDict):

@@ -13,9 +13,10 @@ import pytest
 import warm
 from atoll import cli
 from atoll.demo.trainer import loop
-from atoll.learner import JoinError, SiteOptions
-from atoll.runs.run_folder import free_port
-from atoll.runs.template import run_file_text
+from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.config.template import run_file_text
+from atoll.learner.errors import JoinError
+from atoll.learner.site_options import SiteOptions
 from cli.served import atoll, served
 
 

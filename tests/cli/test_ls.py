@@ -1,4 +1,4 @@
-"""`atoll ls`. Runs on other machines are in `tests/launch/test_over_ssh.py`."""
+"""`atoll ls`. Runs on other machines are in `tests/launcher/test_over_ssh.py`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from atoll.observe.status import save_status
-from atoll.runs.run_folder import RunFolder, free_port
+from atoll.common.observe.status import save_status
+from atoll.launcher.config.run_folder import RunFolder, free_port
 from cli.served import command
 
 

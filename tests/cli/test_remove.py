@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.invite import write_invite
+from atoll.common.protocol.invite import write_invite
 from cli.served import command
 from syncer.client import Client, Merger, begun, operators_invite, serving, settings_of, until
 

@@ -10,15 +10,14 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.watch import first_line
-from atoll.observe.page.history import load_history
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.watcher import watcher_at
-from atoll.store import BucketFailed
-from atoll.store.folder import FolderBlobs
-from atoll.store.log import OtherRun
-from atoll.store.log.identity import RUN_ID
-from atoll.store.log.reader import read_run
-from atoll.store.log.writer import begin_run
+from atoll.common.observe.dashboard.history import load_history
+from atoll.common.store import BucketFailed
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.log import OtherRun
+from atoll.common.store.log.identity import RUN_ID
+from atoll.common.store.log.reader import read_run
+from atoll.common.store.log.writer import begin_run
+from atoll.launcher.config.run_folder import RunFolder, free_port, watcher_at
 from atoll.syncer import threads
 from atoll.syncer.service import SyncerOptions, SyncerService
 from cli.served import atoll, command, served

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import read_invite
-from atoll.runs.run_file import read_run_file
-from atoll.runs.run_folder import RunFolder, free_port
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import read_invite
+from atoll.launcher.config.run_file import read_run_file
+from atoll.launcher.config.run_folder import RunFolder, free_port
 from cli.served import command, served
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.quantities import short_count, short_duration
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to, write_invite
-from atoll.protocol.private import write_private
-from atoll.runs.run_folder import RunFolder
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to, write_invite
+from atoll.common.protocol.private import write_private
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import command
 from syncer.client import RUN, SECRET, Merger, begun, serving, settings_of
 

@@ -11,14 +11,14 @@ from rich.console import Console
 
 from atoll.cli.summary import is_over, summary
 from atoll.cli.watch import first_line, view
-from atoll.observe.page.history import Past
-from atoll.observe.status import save_status
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to, read_invite, write_invite
-from atoll.protocol.passes import new_secret
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.template import run_file_text
-from atoll.runs.watcher import Poll, Watcher
+from atoll.common.observe.dashboard.history import Past
+from atoll.common.observe.status import save_status
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to, read_invite, write_invite
+from atoll.common.protocol.passes import new_secret
+from atoll.common.watcher import Poll, Watcher
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.template import run_file_text
 from cli.served import command, served
 
 WAITING = "1 of 2 required sites are live"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from atoll.core.job import Data, Job, RunRules, assign
-from atoll.core.marks import UNMARKED, divided
+from atoll.core.placeholders import UNMARKED, divided
 from atoll.core.plans import Plan
 from atoll.core.settings import DataSetting
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+from atoll.common.observe.status import Status
 from atoll.core.outcomes import Crashed, Refused, RunEnded, SiteOutcome
-from atoll.node.endings import ExitReason
-from atoll.observe.status import Status
+from atoll.launcher.node.endings import ExitReason
 from atoll.simulator.clock import Clock
 from contract.cases import (
     LOOPS,

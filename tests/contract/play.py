@@ -6,17 +6,17 @@ import random
 from dataclasses import dataclass, replace
 from typing import cast
 
+from atoll.common.observe.status import Status
+from atoll.common.protocol.site import MISTAKE
 from atoll.core import events as ev
 from atoll.core.effects import Effect, Merge, Over, Persist
 from atoll.core.plans import Plan
 from atoll.core.received import NOTHING, Received
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import causes_of
-from atoll.launch.core import EXIT_CODES, Answers, Fail, LaunchCore, ToPart
-from atoll.node.part import Part, PartState
-from atoll.observe.status import Status
-from atoll.protocol.site import MISTAKE
-from atoll.runs.sites import SYNCER, SiteTable
+from atoll.launcher.config.sites import SYNCER, SiteTable
+from atoll.launcher.core import EXIT_CODES, Answers, Fail, LaunchCore, ToPart
+from atoll.launcher.node.part import Part, PartState
 from atoll.simulator.network import Island
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
@@ -140,7 +140,7 @@ class JobWorld(World):
     # ------------------------------------------------------------ atoll up
 
     def up(self) -> int:
-        """Follow `launch/up.py`, and return the exit code."""
+        """Follow `launcher/up.py`, and return the exit code."""
         while not self.syncer.alive:
             self.run_for(POLL_S)
         self._wants_up = False

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from msgspec.structs import replace as changed
 
+from atoll.common.protocol import site
+from atoll.common.watcher import Poll
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.dealing import Epochs, Hand, Heard, Slicer
 from atoll.core.learner.state import OVER, TRAINING
-from atoll.core.order import EpochOrder
 from atoll.core.outcomes import (
     Crashed,
     PartDone,
@@ -36,19 +36,19 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.jobs.dealing import WHOLE_STEPS
-from atoll.jobs.inputs import Inputs
-from atoll.jobs.streams import MARGIN_STEPS, StreamSeat
+from atoll.core.workload.dealing import Epochs, Hand, Heard, Slicer
+from atoll.core.workload.order import EpochOrder
+from atoll.launcher.config.sites import SiteTable
+from atoll.launcher.node.endings import Attempt, ExitReason, after_attempt, after_failure
+from atoll.launcher.node.part import Part, PartPhase, PartState
+from atoll.launcher.node.restarts import Restarts
+from atoll.launcher.node.state import NodeState
+from atoll.launcher.node.watchdog import Watchdog, why_not_start
+from atoll.learner.adapter.inputs import Inputs
 from atoll.learner.data import RESERVE_STEPS, SharedRows
+from atoll.learner.dataloader.dealing import WHOLE_STEPS
+from atoll.learner.dataloader.streams import MARGIN_STEPS, StreamSeat
 from atoll.learner.driver import Channel
-from atoll.node.endings import Attempt, ExitReason, after_attempt, after_failure
-from atoll.node.part import Part, PartPhase, PartState
-from atoll.node.restarts import Restarts
-from atoll.node.state import NodeState
-from atoll.node.watchdog import Watchdog, why_not_start
-from atoll.protocol import site
-from atoll.runs.sites import SiteTable
-from atoll.runs.watcher import Poll
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island
 from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine
@@ -79,7 +79,9 @@ def _permutation(size: int, seed: str) -> list[int]:
 
 
 class Loader:
-    """One process's batches, put together as in `jobs/dealing.py` and `jobs/site.py`."""
+    """One process's batches, put together as in `learner/dataloader/dealing.py` and
+    `learner/adapter/site.py`.
+    """
 
     def __init__(self, case: Case, machine: Machine, plan: Plan, heard: Heard, life: int) -> None:
         job, assignment, run = plan.job, plan.assignment, heard()

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.core.changes import WHY_WHOLE, SiteChanges, lines_of
 from atoll.core.job import BatchRule, Data, Job, RunRules, assign
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan, Remarks
 from atoll.core.scaling import Scaling
+from atoll.core.workload.changes import WHY_WHOLE, SiteChanges, lines_of
 
 SHUFFLED = Data(8, 100, 800, "indexed", "reefs")
 

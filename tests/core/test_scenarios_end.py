@@ -11,12 +11,12 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.messages import News
+from atoll.core.method import ending
+from atoll.core.method.state import FINISHING, INITIAL, TRAINING
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
-from atoll.core.syncer import ending
 from atoll.core.syncer.causes import causes_of
-from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING
-from atoll.core.syncer.verdict import ALL_TRAINED
+from atoll.core.workload.verdict import ALL_TRAINED
 from atoll.simulator.jobs import PlayedJob, TrainingJob
 from atoll.simulator.network import Island, Link
 from pair import STEP_TOKENS, HandSyncer, calls_in, news_in, of, sail

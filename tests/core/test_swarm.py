@@ -15,8 +15,9 @@ from atoll.core.effects import InstallOrder, Merge
 from atoll.core.events import Merged
 from atoll.core.learner import fragments as learner_fragments
 from atoll.core.learner import ledger
+from atoll.core.method import rounds, schedule
 from atoll.core.reasons import Reason
-from atoll.core.syncer import rounds, schedule, shares
+from atoll.core.workload import shares
 from atoll.simulator import syncer_node
 from swarm import (
     FIRST_WITH_FEWER_BITS,

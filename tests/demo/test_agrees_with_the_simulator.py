@@ -22,9 +22,9 @@ import pytest
 
 from atoll.demo.file import DemoFile, parse_demo
 from atoll.demo.trainer.model import build_model
-from atoll.launch.up import Launch
-from atoll.launch.wanted import Wanted
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.up import Launch
+from atoll.launcher.wanted import Wanted
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes

@@ -10,7 +10,7 @@ import pytest
 from atoll.core.settings import SettingsError
 from atoll.demo.file import parse_demo, read_demo_file
 from atoll.demo.trainer.data import load_sources
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {"run": {"run": "x", "budget_tokens": 100}}

@@ -14,12 +14,12 @@ import pytest
 
 import forked
 import warm
-from atoll.observe.page.history import load_history
-from atoll.protocol.invite import read_invite
-from atoll.runs.run_folder import RunFolder
-from atoll.runs.watcher import fetch_status
-from atoll.store.log.reader import read_run
-from atoll.store.log.snapshots import Kept
+from atoll.common.observe.dashboard.history import load_history
+from atoll.common.protocol.invite import read_invite
+from atoll.common.store.log.reader import read_run
+from atoll.common.store.log.snapshots import Kept
+from atoll.common.watcher import fetch_status
+from atoll.launcher.config.run_folder import RunFolder
 from leftovers import processes_of
 
 LIMIT_S = 240.0

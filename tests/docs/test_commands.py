@@ -21,9 +21,8 @@ from typing import Any
 import pytest
 
 import forked
-from atoll.observe.status import Status
-from atoll.runs.run_folder import free_port
-from atoll.runs.watcher import watcher_at
+from atoll.common.observe.status import Status
+from atoll.launcher.config.run_folder import free_port, watcher_at
 from cli.served import LIMIT_S
 from docs.test_pages import ROOT, blocks
 from forked import Process
@@ -59,8 +58,8 @@ class Reader:
             case ["atoll", "init", run, *options]:
                 self._init(run, options)
             case ["atoll", "run", *_]:
-                pass  # tests/launch runs it with the real trainers
-            case ["atoll", "up", *words]:  # tests/launch and tests/engines start such runs
+                pass  # tests/launcher runs it with the real trainers
+            case ["atoll", "up", *words]:  # tests/launcher and tests/engines start such runs
                 self._finish("up", "--print", *words)
             case ["atoll", "logs" | "down" | "ls", *_]:
                 pass

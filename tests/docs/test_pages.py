@@ -26,16 +26,16 @@ from torch import nn
 
 import atoll
 import write_reference
-from atoll.auto.boot import sitecustomize
 from atoll.cli import build_app
 from atoll.demo.chaos.fault_file import parse_fault_file
 from atoll.demo.file import parse_demo
-from atoll.learner import Learner
-from atoll.runs import begin
-from atoll.runs.run_file import parse
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.sites import sites_in
-from atoll.runs.template import run_file_text
+from atoll.launcher import begin
+from atoll.launcher.config.run_file import parse
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.sites import sites_in
+from atoll.launcher.config.template import run_file_text
+from atoll.learner.learner import Learner
+from atoll.learner.unedited.boot import sitecustomize
 from cli.served import served
 
 ROOT = Path(__file__).resolve().parents[2]

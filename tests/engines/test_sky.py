@@ -6,10 +6,10 @@ import json
 import subprocess
 from pathlib import Path
 
-from atoll.launch.engines import sky
-from atoll.node.part import Part
-from atoll.runs.run_folder import RunFolder
-from atoll.runs.sites import SiteTable
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import SiteTable
+from atoll.launcher.engines import sky
+from atoll.launcher.node.part import Part
 from engines.user import HEAD, User, lab, needs, site
 from lab import SKY, Lab
 

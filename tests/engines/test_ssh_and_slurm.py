@@ -196,7 +196,7 @@ def test_a_days_work_with_a_trainer_and_a_wiped_disk(user: User) -> None:
         arguments += f" --learning_rate {rate}"
         return user.atoll(f"up {sites} {options} -- python train.py {arguments}", code)
 
-    trainer = (Path(__file__).parents[1] / "launch/stops_early.py").read_text()
+    trainer = (Path(__file__).parents[1] / "launcher/stops_early.py").read_text()
     user.laptop.write("reef/train.py", trainer.replace("self.layers(rows)", "self.layer(rows)"))
     assert "object has no attribute 'layer'" in up("", 100_000, patience=2, code=2)
     user.laptop.write("reef/train.py", trainer)

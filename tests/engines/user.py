@@ -16,10 +16,10 @@ import torch
 from safetensors.torch import load_file
 
 import lab as labs
-from atoll.observe.status import Status
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import read_invite
-from atoll.runs.watcher import fetch_status
+from atoll.common.observe.status import Status
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import read_invite
+from atoll.common.watcher import fetch_status
 from lab import ACTIVATE, Lab, Machine, wait_until
 
 TRAIN = """

@@ -15,8 +15,8 @@ import pytest
 import torch
 
 import warm
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.template import run_file_text
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.template import run_file_text
 from cli.served import LIMIT_S, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import warm
-from atoll.protocol.invite import read_invite
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.template import run_file_text
-from atoll.runs.watcher import fetch_status
+from atoll.common.protocol.invite import read_invite
+from atoll.common.watcher import fetch_status
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.template import run_file_text
 from cli.served import LIMIT_S, served
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

@@ -17,15 +17,15 @@ from safetensors.torch import load_file
 from torch import nn
 
 import atoll
-from atoll.learner import JoinError
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.learner.errors import JoinError
 from atoll.learner.model_files import files_of
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to
-from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 from cli.served import LIMIT_S, command, served
 from examples.test_examples import EXAMPLES, run_file, wait_until
-from learner.data.test_dealing import own_order
+from learner.dataloader.test_dealing import own_order
 from syncer.client import RUN, SECRET, serving, settings_of
 
 pytestmark = pytest.mark.heavy

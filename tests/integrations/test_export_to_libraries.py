@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import nn
 
+from atoll.common.protocol.model_files import model_files_in
 from atoll.core.settings import SettingsError
+from atoll.launcher.model.export import write_model
+from atoll.launcher.model.parameters import Parameters
 from atoll.learner.model_files import files_of
-from atoll.protocol.model_files import model_files_in
-from atoll.runs.export import write_model
-from atoll.runs.parameters import Parameters
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 
@@ -70,7 +70,7 @@ def classifier(transformers: Any, base: str, dtype: torch.dtype = torch.float32)
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_partly_frozen_model_is_complete(transformers, monkeypatch, dtype):
-    monkeypatch.setattr("atoll.runs.export.SHARD_BYTES", 5000)
+    monkeypatch.setattr("atoll.launcher.model.export.SHARD_BYTES", 5000)
     model = classifier(transformers, "some/bert", dtype)
     write_model(FOLDER, trained(model))
     assert (FOLDER / "model.safetensors.index.json").exists()

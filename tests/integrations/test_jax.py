@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.learner import JoinError
+from atoll.learner.errors import JoinError
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, call, flats, syncer, tiny
 

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 import atoll
-from atoll.learner import JoinError
-from atoll.runs.watcher import fetch_status
+from atoll.common.watcher import fetch_status
+from atoll.learner.errors import JoinError
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import SOON, flats, syncer, tiny
 from syncer.client import operators_invite, serving, settings_of, until

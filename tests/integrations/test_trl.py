@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 from cli.served import atoll, command, served
 from examples.test_examples import run_file, wait_until
 from integrations.test_examples_of_libraries import Example, tiny_gpt2
-from learner.data.test_dealing import own_order
+from learner.dataloader.test_dealing import own_order
 
 pytestmark = pytest.mark.heavy
 trl = pytest.importorskip("trl")

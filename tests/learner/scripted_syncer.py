@@ -22,15 +22,15 @@ from websockets.frames import Frame, Opcode
 from websockets.http11 import Request
 from websockets.server import ServerProtocol
 
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.frames import decode, encode
+from atoll.common.protocol.invite import Invite, invite_to
+from atoll.common.protocol.passes import new_secret, presented
+from atoll.common.store.log.chain import place_of, tile_digest
 from atoll.core.messages import FragmentNews, News, RunProgress, Standing
+from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.state import INITIAL, TRAINING
-from atoll.protocol.addresses import Address
-from atoll.protocol.frames import decode, encode
-from atoll.protocol.invite import Invite, invite_to
-from atoll.protocol.passes import new_secret, presented
-from atoll.store.log.chain import place_of, tile_digest
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Codec

@@ -13,8 +13,9 @@ from torch import nn
 import atoll
 from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings
-from atoll.learner import JoinError, Learner
 from atoll.learner.driver import LearnerDriver
+from atoll.learner.errors import JoinError
+from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of

@@ -15,8 +15,9 @@ import torch
 from torch import Tensor, nn
 
 import atoll
-from atoll.jobs.forwards import num_tokens
-from atoll.learner import Learner, LearnerOverError
+from atoll.learner.adapter.forwards import num_tokens
+from atoll.learner.errors import LearnerOverError
+from atoll.learner.learner import Learner
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, steps_until, syncer
 from syncer.client import until

@@ -16,18 +16,18 @@ from torch import nn
 
 import atoll
 import forked
+from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import Invite, invite_to, write_invite
+from atoll.common.protocol.passes import new_secret
+from atoll.common.protocol.tls import make_certificate, write_credentials
+from atoll.common.watcher import fetch_status
 from atoll.core.syncer.causes import OUTLIER, sentence
-from atoll.learner import SiteOptions
+from atoll.launcher.config.run_folder import free_port
+from atoll.launcher.model.parameters import from_syncer
 from atoll.learner.follower import follow_run
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import endpoint_of
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import Invite, invite_to, write_invite
-from atoll.protocol.passes import new_secret
-from atoll.protocol.tls import make_certificate, write_credentials
-from atoll.runs.parameters import from_syncer
-from atoll.runs.run_folder import free_port
-from atoll.runs.watcher import fetch_status
+from atoll.learner.site_options import SiteOptions
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather

@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 import torch
 
+from atoll.common.links.endpoint import endpoint_of
+from atoll.launcher.config.run_folder import invite_at
 from atoll.learner.run_terms import FirstContact
-from atoll.links.endpoint import endpoint_of
-from atoll.runs.run_folder import invite_at
-from launch.sites import Run, run
+from launcher.sites import Run, run
 from tensors.test_describe_model import HALVES, checkpoint, layout_of_base
 
 __all__ = ["run"]  # a fixture

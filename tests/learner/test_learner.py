@@ -22,18 +22,18 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import atoll
+from atoll.common.links import LinkBrokenError
+from atoll.common.links.packets import Counted
+from atoll.common.protocol.invite import write_invite
+from atoll.common.protocol.limits import MAX_FIGURES
 from atoll.core.messages import FragmentNews
+from atoll.core.method.state import TRAINING
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.state import TRAINING
-from atoll.learner import DriverDiedError, JoinError, Learner, LearnerOverError
-from atoll.learner.errors import OptimizerError
+from atoll.learner.errors import DriverDiedError, JoinError, LearnerOverError, OptimizerError
+from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.spot_checks import FROZEN_STEPS
 from atoll.learner.transfers import FetchedVersion
-from atoll.links import LinkBrokenError
-from atoll.links.packets import Counted
-from atoll.protocol.invite import write_invite
-from atoll.protocol.limits import MAX_FIGURES
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
 from atoll.tensors.flat import gather
@@ -438,7 +438,7 @@ def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
     syncer, _, learner = joined
     driver = learner._processes.driver
     stuck = Counted(waiting=5, moved=0, again=5, sent=22)
-    monkeypatch.setattr("atoll.links.packets.counted", lambda _: stuck)
+    monkeypatch.setattr("atoll.common.links.packets.counted", lambda _: stuck)
     steps_until(learner, lambda: bool(driver._packets._known))
     driver._poll_at_s = math.inf  # until the link is back
     known = driver._packets._known
@@ -661,7 +661,7 @@ def test_joining_in_the_last_rounds_gives_the_final_model(
 def test_leaving_does_not_wait_long_for_a_syncer_that_is_gone(
     syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("atoll.learner.island.one_process.UNREACHABLE_S", 0.2)
+    monkeypatch.setattr("atoll.learner.distributed.one_process.UNREACHABLE_S", 0.2)
     model = tiny()
     learner = atoll.join(model, invite=syncer.invite, name="ann", options=replace(SOON, leave_s=60))
     train(model)

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 import atoll
+from atoll.common.observe.tape.read import read_tapes
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.learner import JoinError, Learner
-from atoll.observe.tape.read import read_tapes
+from atoll.learner.errors import JoinError
+from atoll.learner.learner import Learner
 from learner.scripted_syncer import ScriptedSyncer, greet
 from learner.test_learner import LIMIT_S, SETTINGS, SOON, begin_with, tiny, train
 

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from torch import nn
 
+from atoll.common.protocol.model_files import model_files_in
 from atoll.learner.model_files import files_of
-from atoll.protocol.model_files import model_files_in
 from atoll.tensors.describe import tensors_of
 
 

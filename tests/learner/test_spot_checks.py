@@ -12,7 +12,9 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.learner import JoinError, Learner, LearnerOverError, spot_checks
+from atoll.learner import spot_checks
+from atoll.learner.errors import JoinError, LearnerOverError
+from atoll.learner.learner import Learner
 from atoll.tensors import describe
 from learner.scripted_syncer import ScriptedSyncer
 from learner.test_learner import LIMIT_S, SOON, syncer, tiny

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from atoll.store.interface import Blobs
+from atoll.common.store.interface import Blobs
 from atoll.tensors import Layout
 
 

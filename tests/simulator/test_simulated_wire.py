@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.protocol.constants import KEPT_INCREMENTS
+from atoll.common.protocol.constants import KEPT_INCREMENTS
 from atoll.simulator.network import Link
 from atoll.simulator.wire import BodySizes, Lane, body_sizes
 from atoll.tensors.layout import Layout

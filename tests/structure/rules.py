@@ -14,10 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 RANKS = """
-cli > demo > launch > node > auto > integrations > guess > jobs > runs > simulator > learner, syncer
-> links > merger > observe > store > tensors > protocol > core
+cli > demo
+> launcher > launcher.node > launcher.model > launcher.config
+> simulator
+> learner.unedited > learner.unedited.guess, integrations > learner.adapter > learner.dataloader
+> learner, syncer > syncer.merger
+> common > common.links > common.observe > common.store > common.protocol
+> tensors
+> core
 """
-"""Packages only import from lines below their own, not from their own line."""
+"""A package only imports packages that come after it. Those with a comma between them don't import
+each other. A subpackage that isn't listed belongs to its parent."""
 
 BANNED_IN_CORE = {
     "asyncio": "the driver waits, the core returns effects",
@@ -72,53 +79,42 @@ def parse_ranks(ranks: str) -> dict[str, int]:
     return {name: len(levels) - index for index, level in enumerate(levels) for name in level}
 
 
-def package_of(path: Path, source_root: Path) -> str:
-    """The package of a file, such as `core`. Empty for the modules of `atoll` itself."""
-    parts = path.relative_to(source_root).parts
-    return parts[0] if len(parts) > 1 else ""
+def module_of(path: Path, source_root: Path) -> str:
+    """The module of a file, such as `atoll.core.ids`."""
+    parts = path.relative_to(source_root.parent).with_suffix("").parts
+    return ".".join(parts).removesuffix(".__init__")
 
 
-def imported_modules(tree: ast.AST, package: str = "") -> Iterator[tuple[int, str]]:
-    """All imported modules with their lines, including imports inside functions.
+def package_of(module: str, ranks: Collection[str]) -> str:
+    """The innermost ranked package of a module, such as `core.method`; empty if there is none."""
+    around = [package for package in ranks if f"{module}.".startswith(f"atoll.{package}.")]
+    return max(around, key=len, default="")
 
-    `from atoll import tensors` counts as `atoll.tensors`. Relative imports are resolved.
+
+def imported_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
+    """Each imported name with its line, also inside functions. `from a import b` gives `a.b`.
+
+    ruff forbids relative imports.
     """
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            for alias in node.names:
-                yield node.lineno, alias.name
+            yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            if node.level == 1:
-                yield node.lineno, f"atoll.{package}"
-            elif node.level > 1 or node.module == "atoll":
-                base = "atoll" if node.level < 3 else "atoll.?"
-                inner = f".{node.module}" if node.level > 1 and node.module else ""
-                for alias in node.names:
-                    yield node.lineno, f"{base}{inner}" if inner else f"{base}.{alias.name}"
-            else:
-                yield node.lineno, node.module or ""
+            yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
 
 
-def import_direction(
-    tree: ast.AST, package: str, ranks: dict[str, int], packages: frozenset[str]
-) -> Iterator[Complaint]:
+def import_direction(tree: ast.AST, package: str, ranks: dict[str, int]) -> Iterator[Complaint]:
     """Imports only go to lower ranks."""
-    if package not in ranks:
-        yield Complaint(1, f"package atoll.{package} has no rank: add it to RANKS and to the map")
-        return
-    for line, module in imported_modules(tree, package):
-        root, _, rest = module.partition(".")
-        target = rest.partition(".")[0]
-        if root != "atoll" or target not in packages | ranks.keys() or target == package:
-            continue
-        if target not in ranks or ranks[target] >= ranks[package]:
+    for line, name in imported_names(tree):
+        target = package_of(name, ranks)
+        if target not in ("", package) and ranks[target] >= ranks[package]:
             text = f"atoll.{package} must not import atoll.{target}: imports go down only"
             yield Complaint(line, text)
 
 
 def core_imports(tree: ast.AST) -> Iterator[Complaint]:
     """The core only imports itself and the standard library, without clocks, random and I/O."""
-    for line, module in imported_modules(tree, "core"):
+    for line, module in imported_names(tree):
         root = module.partition(".")[0]
         if root in BANNED_IN_CORE:
             yield Complaint(line, f"core must not import {root}: {BANNED_IN_CORE[root]}")
@@ -131,7 +127,7 @@ def core_imports(tree: ast.AST) -> Iterator[Complaint]:
 
 def wire_imports(tree: ast.AST) -> Iterator[Complaint]:
     """`wire` uses no sockets."""
-    for line, module in imported_modules(tree, "wire"):
+    for line, module in imported_names(tree):
         root = module.partition(".")[0]
         if root in BANNED_IN_WIRE:
             yield Complaint(line, f"wire must not import {root}: {BANNED_IN_WIRE[root]}")
@@ -167,7 +163,7 @@ def core_set_iteration(tree: ast.AST) -> Iterator[Complaint]:
 
 def core_tests(tree: ast.AST) -> Iterator[Complaint]:
     """Tests of the core don't sleep, and don't import torch."""
-    for line, module in imported_modules(tree, "core"):
+    for line, module in imported_names(tree):
         if module.partition(".")[0] in ("torch", "numpy"):
             yield Complaint(line, "tests of the core must not import tensors")
     for node in ast.walk(tree):

@@ -22,18 +22,18 @@ import torch
 from torch import Tensor
 from websockets.sync.client import ClientConnection, connect
 
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.constants import PROTOCOL, PROTOCOL_HEADER
+from atoll.common.protocol.frames import decode
+from atoll.common.protocol.frames import encode as frame_of
+from atoll.common.protocol.invite import Invite, invite_to
+from atoll.common.protocol.passes import Pass, Role, Secret, issue
+from atoll.common.store.log.chain import Chain, tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import Fate, FragmentNews, News, Standing
+from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.state import TRAINING
-from atoll.protocol.addresses import Address
-from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
-from atoll.protocol.frames import decode
-from atoll.protocol.frames import encode as frame_of
-from atoll.protocol.invite import Invite, invite_to
-from atoll.protocol.passes import Pass, Role, Secret, issue
-from atoll.store.log.chain import Chain, tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published

@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
-from atoll.store import folder
-from atoll.store.disk import Disk
+from atoll.common.store import folder
+from atoll.common.store.disk import Disk
 from syncer.serve import main
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import forked
-from atoll.protocol.private import write_private
+from atoll.common.protocol.private import write_private
 from atoll.syncer.settings import SyncerSettings
 from syncer.client import SECRET, tables_of
 

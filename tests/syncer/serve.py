@@ -13,9 +13,9 @@ from pathlib import Path
 
 from atoll.cli import is_users_mistake
 from atoll.cli.output import log_to_stderr
+from atoll.common.protocol.invite import read_secret
+from atoll.common.protocol.tls import server_context
 from atoll.demo.chaos.orders import DiskOnOrders
-from atoll.protocol.invite import read_secret
-from atoll.protocol.tls import server_context
 from atoll.syncer.main import MISTAKE, SyncerProcess
 from atoll.syncer.service import SyncerOptions
 from atoll.syncer.settings import settings_from

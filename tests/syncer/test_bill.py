@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from atoll.core.syncer.state import TrustedSite
-from atoll.observe.account import Account
+from atoll.common.observe.account import Account
+from atoll.core.method.state import TrustedSite
 from atoll.syncer import SyncerError, bill
 from atoll.syncer.settings import ServiceSettings
 from syncer.client import RUN, begun, serving, settings_of, until

@@ -8,8 +8,13 @@ from typing import cast
 
 from aiohttp import web
 
-from atoll.protocol.passes import issue
-from atoll.protocol.tls import client_context, make_certificate, server_context, write_credentials
+from atoll.common.protocol.passes import issue
+from atoll.common.protocol.tls import (
+    client_context,
+    make_certificate,
+    server_context,
+    write_credentials,
+)
 from atoll.syncer.api.control_socket import SocketLink
 from syncer.client import RUN, SECRET
 

@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.core.syncer.state import INITIAL
+from atoll.common.store.log.chain import Stored
+from atoll.common.store.log.reader import blobs_of
+from atoll.common.watcher import ask_to_stop
+from atoll.core.method.state import INITIAL
 from atoll.learner.errors import LearnerOverError
-from atoll.runs.watcher import ask_to_stop
-from atoll.store.log.chain import Stored
-from atoll.store.log.reader import blobs_of
 from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.service import SyncerService
 from atoll.tensors.tiles import TILE_NUMEL
-from merger import counting
-from merger.counting import FIRST, LIMIT_S, STEP, Counter
 from syncer.client import RUN, operators_invite, serving
+from syncer.merger import counting
+from syncer.merger.counting import FIRST, LIMIT_S, STEP, Counter
 
 
 @pytest.fixture

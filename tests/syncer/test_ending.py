@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from atoll.common.observe.status import load_status
+from atoll.common.protocol.passes import Role
+from atoll.common.store.disk import Disk
+from atoll.common.store.log.entries import Stopped
+from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.core.job import Job
+from atoll.core.method.state import FINISHING, TRAINING
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
-from atoll.core.syncer.state import FINISHING, TRAINING
-from atoll.observe.status import load_status
-from atoll.protocol.passes import Role
-from atoll.store.disk import Disk
-from atoll.store.log.entries import Stopped
-from atoll.store.log.reader import blobs_of, read_run
 from syncer.client import (
     ROOT,
     RUN,

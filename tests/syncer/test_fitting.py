@@ -10,15 +10,15 @@ import torch
 from torch import nn
 
 import atoll
+from atoll.common.store.log.entries import NewVersion
+from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.core.ids import USUAL, Coding
-from atoll.core.sync_interval import SyncInterval
-from atoll.runs.parameters import from_store, from_syncer
-from atoll.store.log.entries import NewVersion
-from atoll.store.log.reader import blobs_of, read_run
+from atoll.core.method.sync_interval import SyncInterval
+from atoll.launcher.model.parameters import from_store, from_syncer
 from atoll.syncer.settings import SyncerSettings
-from merger import counting
-from merger.counting import Counter
 from syncer.client import RUN, operators_invite, serving, settings_of, until
+from syncer.merger import counting
+from syncer.merger.counting import Counter
 
 
 @pytest.mark.slow
@@ -74,9 +74,9 @@ def test_bits_change_during_a_run_and_every_step_counts_once(
 ) -> None:
     """All weights move alike, so even two bits lose nothing."""
     interval = SyncInterval()
-    monkeypatch.setattr("atoll.core.syncer.intervals.interval_for", lambda *_: interval)
+    monkeypatch.setattr("atoll.core.method.intervals.interval_for", lambda *_: interval)
     # Otherwise, if the syncer's disk stalls for a second, that much work would be scaled down.
-    monkeypatch.setattr("atoll.core.syncer.weights.MANY_ROUNDS", 1 << 30)
+    monkeypatch.setattr("atoll.core.method.weights.MANY_ROUNDS", 1 << 30)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter, blobs = Counter(operators_invite(service.address.port)), blobs_of(tmp_path, RUN)
         codings: list[tuple[Coding, Coding]] = [(USUAL, "int2"), ("int2", USUAL), (USUAL, USUAL)]
@@ -94,7 +94,7 @@ def test_pseudo_gradient_that_claims_fewer_bits_than_it_has_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     interval = SyncInterval(up_codings={"a": "int2"})
-    monkeypatch.setattr("atoll.core.syncer.intervals.interval_for", lambda *_: interval)
+    monkeypatch.setattr("atoll.core.method.intervals.interval_for", lambda *_: interval)
     monkeypatch.setattr("atoll.learner.driver.codec_of", lambda _, usual: usual)
     with serving(tmp_path, in_int4(), new=True) as service:
         counter = Counter(operators_invite(service.address.port))

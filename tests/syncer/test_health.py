@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from atoll.common.observe.health import LOSSES, Health
+from atoll.common.observe.merged_share import MergedShares
 from atoll.core.settings import ProtocolSettings
-from atoll.observe.health import LOSSES, Health
-from atoll.observe.merged_share import MergedShares
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
 LEARNER = {"state": "live", "step": 50, "tokens": 5000, "step_s": 0.5}

@@ -15,17 +15,17 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from atoll.core.ids import PseudoGradientId
-from atoll.core.messages import Standing
-from atoll.core.reasons import ENDED, Reason
-from atoll.core.syncer.core import SyncerCore
-from atoll.protocol import frames
-from atoll.protocol.constants import (
+from atoll.common.protocol import frames
+from atoll.common.protocol.constants import (
     LAYOUT,
     LAYOUT_BYTES,
     MODEL_FILES,
 )
-from atoll.protocol.passes import Role, issue
+from atoll.common.protocol.passes import Role, issue
+from atoll.core.ids import PseudoGradientId
+from atoll.core.messages import Standing
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.syncer.core import SyncerCore
 from atoll.syncer import Refusal, allowance, notes
 from atoll.syncer.api.handlers import LARGE_BODIES
 from atoll.syncer.notes import LONGEST_LINE, MAX_LINES

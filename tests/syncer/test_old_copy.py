@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.learner import Learner
-from atoll.protocol.invite import Invite
-from atoll.runs.run_folder import free_port
-from atoll.runs.watcher import fetch_status
+from atoll.common.protocol.invite import Invite
+from atoll.common.watcher import fetch_status
+from atoll.launcher.config.run_folder import free_port
+from atoll.learner.learner import Learner
 from syncer.client import operators_invite, serving, settings_of, until
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from websockets.exceptions import ConnectionClosed
 
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import Fenced
+from atoll.common.store.log.entries import Stopped
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.common.store.log.writer import begin_run, take_over
 from atoll.demo.chaos.orders import DISK_FULL
-from atoll.store.interface import Blobs
-from atoll.store.log import Fenced
-from atoll.store.log.entries import Stopped
-from atoll.store.log.reader import blobs_of, read_run
-from atoll.store.log.writer import begin_run, take_over
 from syncer.client import RUN, Http, Merger, begun, serving, settings_of, until
 from syncer.processes import running, syncer
 

@@ -15,14 +15,14 @@ import torch
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection
 
+from atoll.common.protocol import AccessError, WireError
+from atoll.common.protocol.constants import LEARNER_HEADER, PROTOCOL
+from atoll.common.protocol.frames import encode as frame_of
+from atoll.common.protocol.model_files import BASE, ModelFiles, model_files_in
+from atoll.common.protocol.passes import Role
+from atoll.common.store.log.chain import tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import News, Standing
-from atoll.protocol import AccessError, WireError
-from atoll.protocol.constants import LEARNER_HEADER, PROTOCOL
-from atoll.protocol.frames import encode as frame_of
-from atoll.protocol.model_files import BASE, ModelFiles, model_files_in
-from atoll.protocol.passes import Role
-from atoll.store.log.chain import tile_digest
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec
 from syncer.client import (

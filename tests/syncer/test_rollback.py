@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 
-from atoll.store import StoreError
-from atoll.store.log import Fenced, RunNotFound, rollback
-from atoll.store.log.entries import Revoked
-from atoll.store.log.reader import blobs_of, read_run
-from atoll.store.log.rollback import roll_back
-from atoll.store.log.snapshots import read_snapshot, snapshot_name
-from atoll.store.log.versions import stored_model
+from atoll.common.store import StoreError
+from atoll.common.store.log import Fenced, RunNotFound, rollback
+from atoll.common.store.log.entries import Revoked
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.common.store.log.rollback import roll_back
+from atoll.common.store.log.snapshots import read_snapshot, snapshot_name
+from atoll.common.store.log.versions import stored_model
 from atoll.syncer.service import SyncerOptions, SyncerService
 from syncer.client import (
     RUN,

@@ -19,28 +19,28 @@ import pytest
 import torch
 from websockets.exceptions import ConnectionClosed
 
-from atoll.core import effects as fx
-from atoll.core.messages import FragmentNews
-from atoll.core.reasons import ENDED
-from atoll.core.syncer.state import TRAINING
-from atoll.learner.run_terms import FirstContact
-from atoll.links import LinkBrokenError
-from atoll.links.endpoint import endpoint_of
-from atoll.observe.tape.verify import verify
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import invite_to
-from atoll.protocol.model_files import model_files_in
-from atoll.protocol.passes import Role
-from atoll.protocol.tls import (
+from atoll.common.links import LinkBrokenError
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.observe.tape.verify import verify
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import invite_to
+from atoll.common.protocol.model_files import model_files_in
+from atoll.common.protocol.passes import Role
+from atoll.common.protocol.tls import (
     client_context,
     make_certificate,
     server_context,
     write_credentials,
 )
-from atoll.store.disk import Disk
-from atoll.store.folder import FolderBlobs
-from atoll.store.log.entries import LaidOut, NewVersion
-from atoll.store.log.reader import blobs_of, read_run
+from atoll.common.store.disk import Disk
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.log.entries import LaidOut, NewVersion
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.core import effects as fx
+from atoll.core.messages import FragmentNews
+from atoll.core.method.state import TRAINING
+from atoll.core.reasons import ENDED
+from atoll.learner.run_terms import FirstContact
 from atoll.syncer import threads
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
@@ -237,7 +237,7 @@ def test_client_that_stops_reading_a_download_is_disconnected_and_counted(
         client = begun(service.address.port, layout=layout)
         name = client.chain(0).full.files[0]
         with monkeypatch.context() as patch:
-            patch.setattr("atoll.merger.server.STALL_S", 0.2)
+            patch.setattr("atoll.syncer.merger.server.STALL_S", 0.2)
             with announce(client.port, f"GET {LANE}{ROOT}/{name}", 0, role=Role.OBSERVER):
                 until(lambda: service.counts.bytes_out, "it is cut off")
         assert service.counts.bytes_out < num_bytes
@@ -408,7 +408,7 @@ def test_sender_hears_that_its_tile_is_still_arriving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Behind a proxy, that is all that keeps it from timing out."""
-    monkeypatch.setattr("atoll.merger.server.PROGRESS_S", 0.0)
+    monkeypatch.setattr("atoll.syncer.merger.server.PROGRESS_S", 0.0)
     with serving(tmp_path, settings_of(P=1), new=True) as service:
         client = begun(service.address.port, layout=layout_of(P=1, rows=1024))
         client.train(2)

@@ -17,21 +17,21 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from atoll.common.protocol.invite import write_invite
+from atoll.common.store import DiskFull
+from atoll.common.store.disk import Disk
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import Fenced, RunNotFound, rollback
+from atoll.common.store.log.chain import Chain
+from atoll.common.store.log.moving import move_run
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.common.store.log.rollback import roll_back
+from atoll.common.store.log.snapshots import read_snapshot
+from atoll.common.store.log.versions import stored_model
+from atoll.launcher.model import parameters
+from atoll.launcher.model.parameters import NotPublishedError, from_store, from_syncer
 from atoll.learner.follower import follow_run
-from atoll.protocol.invite import write_invite
-from atoll.runs import parameters
-from atoll.runs.parameters import NotPublishedError, from_store, from_syncer
 from atoll.simulator.blobs import MemoryBlobs
-from atoll.store import DiskFull
-from atoll.store.disk import Disk
-from atoll.store.interface import Blobs
-from atoll.store.log import Fenced, RunNotFound, rollback
-from atoll.store.log.chain import Chain
-from atoll.store.log.moving import move_run
-from atoll.store.log.reader import blobs_of, read_run
-from atoll.store.log.rollback import roll_back
-from atoll.store.log.snapshots import read_snapshot
-from atoll.store.log.versions import stored_model
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from atoll.store.log import Fenced
-from atoll.store.log.entries import Stopped, entry_name
-from atoll.store.log.reader import blobs_of, read_run
-from atoll.store.log.snapshots import Snapshot, write_snapshot
-from atoll.store.log.writer import Writer, begin_run, take_over
+from atoll.common.store.log import Fenced
+from atoll.common.store.log.entries import Stopped, entry_name
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.common.store.log.snapshots import Snapshot, write_snapshot
+from atoll.common.store.log.writer import Writer, begin_run, take_over
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.standby import OVER, TRY, WAIT, OwnerWatch
 from syncer.client import RUN, SECRET, Http, serving, settings_of, until

@@ -17,12 +17,12 @@ import pytest
 from aiohttp import web
 
 import forked
-from atoll.links import RefusedError
-from atoll.links.bulk_connection import BulkConnection, RateLimit, Request
-from atoll.links.endpoint import endpoint_of
-from atoll.protocol.addresses import Address
-from atoll.protocol.constants import PROTOCOL, PROTOCOL_HEADER
-from atoll.protocol.invite import invite_to
+from atoll.common.links import RefusedError
+from atoll.common.links.bulk_connection import BulkConnection, RateLimit, Request
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.constants import PROTOCOL, PROTOCOL_HEADER
+from atoll.common.protocol.invite import invite_to
 from atoll.syncer.api import accept
 from syncer.client import (
     ROOT,

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from atoll.store.interface import Blobs
-from atoll.store.log import TileDamaged
-from atoll.store.log.chain import ALL, Chain, tile_name, version_name
-from atoll.store.log.values import Arrivals, CopyDiffers, Download, TileReader, write_full
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import TileDamaged
+from atoll.common.store.log.chain import ALL, Chain, tile_name, version_name
+from atoll.common.store.log.values import Arrivals, CopyDiffers, Download, TileReader, write_full
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.published import Published
 from atoll.tensors.settings import CODECS, Codec

@@ -22,7 +22,7 @@ from statistics import fmean, stdev
 from tokenizers import Tokenizer
 
 import soft_gpu
-from atoll.core.marks import divided
+from atoll.core.placeholders import divided
 from trainers.environments import Environment
 from trainers.received import Received, read_probe
 from trainers.row import BUILD, HERE, Row

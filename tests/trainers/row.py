@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from atoll.core.marks import marks_in
+from atoll.core.placeholders import marks_in
 
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "trainers"

@@ -25,21 +25,21 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.cli.summary import summary
+from atoll.common.observe.dashboard.history import load_history
+from atoll.common.observe.status import load_status
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.constants import FORMAT, PROTOCOL, Formatted
+from atoll.common.protocol.invite import invite_to, write_invite
+from atoll.common.protocol.private import write_private
+from atoll.common.store.log import OtherVersion
+from atoll.common.store.log.entries import entry_name, seal
+from atoll.common.store.log.reader import blobs_of, read_run
+from atoll.common.store.log.versions import stored_model
+from atoll.common.watcher import Poll
+from atoll.launcher.config.run_file import parse, read_run_file, write_resolved
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.launcher.config.template import run_file_text
 from atoll.learner.run_terms import terms_from
-from atoll.observe.page.history import load_history
-from atoll.observe.status import load_status
-from atoll.protocol.addresses import Address
-from atoll.protocol.constants import FORMAT, PROTOCOL, Formatted
-from atoll.protocol.invite import invite_to, write_invite
-from atoll.protocol.private import write_private
-from atoll.runs.run_file import parse, read_run_file, write_resolved
-from atoll.runs.run_folder import RunFolder, free_port
-from atoll.runs.template import run_file_text
-from atoll.runs.watcher import Poll
-from atoll.store.log import OtherVersion
-from atoll.store.log.entries import entry_name, seal
-from atoll.store.log.reader import blobs_of, read_run
-from atoll.store.log.versions import stored_model
 from cli.served import command
 from syncer.client import RUN, SECRET, Client, Merger, begun, serving, settings_of
 from tiled import copy_of

@@ -12,7 +12,7 @@ from atoll.cli.output import JsonLines
 from atoll.cli.up import show_run
 from atoll.demo.chaos.fault_file import faults_of, read_fault_file
 from atoll.demo.file import read_demo_file
-from atoll.runs.run_folder import RUNS
+from atoll.launcher.config.run_folder import RUNS
 
 
 def chaos(

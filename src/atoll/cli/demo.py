@@ -16,9 +16,9 @@ from atoll.cli.up import show_run
 from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
 from atoll.demo.session import Session
-from atoll.launch.up import Launch
-from atoll.launch.wanted import Wanted
-from atoll.runs.run_folder import RUNS, RunFolder
+from atoll.launcher.config.run_folder import RUNS, RunFolder
+from atoll.launcher.up import Launch
+from atoll.launcher.wanted import Wanted
 
 
 def demo(

@@ -15,12 +15,12 @@ from rich.text import Text
 
 from atoll.cli.headline import COLOURS, MAX_SITES, figures, truncated
 from atoll.cli.quantities import mega, short_duration
-from atoll.core.syncer.roster import AWAY, BUSY, LIVE
+from atoll.common.observe.account import account_in
+from atoll.common.observe.held_out import HELD_OUT
+from atoll.common.observe.status import is_at_rest
+from atoll.core.method.roster import AWAY, BUSY, LIVE
 from atoll.demo.report import Fault, Report
-from atoll.observe.account import account_in
-from atoll.observe.held_out import HELD_OUT
-from atoll.observe.status import is_at_rest
-from atoll.runs.progress import Progress
+from atoll.launcher.progress import Progress
 
 BAR_COLUMNS = 30
 SITE_STATES = {LIVE: "training", BUSY: "pausing", AWAY: "away"}

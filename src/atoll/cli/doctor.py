@@ -25,16 +25,16 @@ from rich.markup import escape
 from rich.table import Table
 
 from atoll.cli.output import AsJson, page, print_json
+from atoll.common.machine import free_disk_bytes, free_memory_bytes, nearest_existing
+from atoll.common.store import StoreError
+from atoll.common.store.places import check_store, checked_place, store_at
 from atoll.core.settings import ProtocolSettings
 from atoll.deleting import delete_stored
-from atoll.merger.machine import free_disk_bytes, free_memory_bytes, nearest_existing
-from atoll.runs.costs import needs_per_gpu
-from atoll.store import StoreError
-from atoll.store.places import check_store, checked_place, store_at
+from atoll.simulator.costs import needs_per_gpu
 from atoll.tensors.sizes import DISK_SHARE, Needs
 
 if TYPE_CHECKING:
-    from atoll.runs.device_trial import Timed
+    from atoll.demo.device_trial import Timed
 
 BUG = "please report this, with this output"
 LITTLE_DISK_BYTES = 5_000_000_000
@@ -122,8 +122,8 @@ def examine_place(place: str) -> Finding:
 
 def examine_device(name: str, params: int, directory: Path) -> list[Finding]:
     """Train on a device beside the CPU, and work out what a model of this size would cost here."""
-    from atoll.links import LinkError
-    from atoll.runs import device_trial as trial
+    from atoll.common.links import LinkError
+    from atoll.demo import device_trial as trial
 
     try:
         with trial.on_device(name) as device:

@@ -13,16 +13,22 @@ from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.cli.summary import is_over, summary
 from atoll.cli.watch import first_line
+from atoll.common.observe.status import outcome_in
+from atoll.common.store.log.entries import checked_name
+from atoll.common.store.places import checked_place
+from atoll.common.watcher import Poll
 from atoll.core.settings import SettingsError
-from atoll.launch.down import Teardown, WantedExport, end_and_wait
-from atoll.launch.engines import engine_at
-from atoll.launch.found_run import FoundRun, found_run
-from atoll.observe.status import outcome_in
-from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at
-from atoll.runs.sites import HERE, read_sites
-from atoll.runs.watcher import Poll, watcher_at
-from atoll.store.log.entries import checked_name
-from atoll.store.places import checked_place
+from atoll.launcher.config.run_folder import (
+    RunFolder,
+    file_of_run,
+    folder_named,
+    invite_at,
+    watcher_at,
+)
+from atoll.launcher.config.sites import HERE, read_sites
+from atoll.launcher.down import Teardown, WantedExport, end_and_wait
+from atoll.launcher.engines import engine_at
+from atoll.launcher.found_run import FoundRun, found_run
 
 
 def down(

@@ -16,15 +16,15 @@ from rich.table import Table
 from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Watched, page, print_json
 from atoll.cli.quantities import mega
+from atoll.common.store.log.reader import has_begun
+from atoll.common.store.places import address_of, copy_folder, is_bucket, store_at
 from atoll.core.settings import SettingsError
-from atoll.runs.run_folder import RunFolder, refuse_taken
-from atoll.store.log.reader import has_begun
-from atoll.store.places import address_of, copy_folder, is_bucket, store_at
+from atoll.launcher.config.run_folder import RunFolder, refuse_taken
 
 if TYPE_CHECKING:
-    from atoll.runs.export import Exported
-    from atoll.runs.parameters import Parameters
-    from atoll.store.log.snapshots import Kept
+    from atoll.common.store.log.snapshots import Kept
+    from atoll.launcher.model.export import Exported
+    from atoll.launcher.model.parameters import Parameters
 
 
 def export(
@@ -64,7 +64,9 @@ def export(
     tensors are only included with --base. To add them after `atoll down`, pass the model that it
     has fetched in place of the run.
     """
-    from atoll.runs.parameters import snapshots_of  # deferred: importing torch takes seconds
+    from atoll.launcher.model.parameters import (
+        snapshots_of,  # deferred: importing torch takes seconds
+    )
 
     if only_list:
         _show(run, snapshots_of(RunFolder(run)), as_json)
@@ -110,10 +112,10 @@ def _write(
     run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool
 ) -> tuple[Parameters, Exported]:
     """Write the model to `out`. If needed, look on the syncer's disk and in the sites' copies."""
-    from atoll.launch.earlier_model import NOTE, fetched_parameters
-    from atoll.launch.model_search import found_model
-    from atoll.runs.export import export_run, write_model
-    from atoll.runs.parameters import NotPublishedError
+    from atoll.launcher.earlier_model import NOTE, fetched_parameters
+    from atoll.launcher.model.export import export_run, write_model
+    from atoll.launcher.model.parameters import NotPublishedError
+    from atoll.launcher.model_search import found_model
 
     if (run / NOTE).exists():
         if snapshot is not None or fp32:

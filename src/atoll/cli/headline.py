@@ -11,13 +11,13 @@ from pathlib import Path
 from rich.text import Text
 
 from atoll.cli.quantities import mega, short_count, short_duration
+from atoll.common.observe.account import account_in
+from atoll.common.observe.status import Status, is_at_rest, outcome_in
+from atoll.common.store.places import address_of, is_bucket
 from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.seats import ENOUGH
-from atoll.launch.engines.calls import printable
-from atoll.observe.account import account_in
-from atoll.observe.status import Status, is_at_rest, outcome_in
-from atoll.runs.run_folder import RUNS
-from atoll.store.places import address_of, is_bucket
+from atoll.core.workload.seats import ENOUGH
+from atoll.launcher.config.run_folder import RUNS
+from atoll.launcher.engines.calls import printable
 
 COLOURS = {
     "healthy": "green",

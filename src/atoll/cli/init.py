@@ -9,13 +9,13 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, print_json
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.addresses import Address, as_ip_or_name, is_loopback, parse_address
+from atoll.common.store.log.entries import checked_name
+from atoll.common.store.places import checked_place
 from atoll.core.settings import SettingsError
-from atoll.protocol import AccessError
-from atoll.protocol.addresses import Address, as_ip_or_name, is_loopback, parse_address
-from atoll.runs.run_folder import RunFolder, run_file_name, whole_folder
-from atoll.runs.template import PORT, run_file_text
-from atoll.store.log.entries import checked_name
-from atoll.store.places import checked_place
+from atoll.launcher.config.run_folder import RunFolder, run_file_name, whole_folder
+from atoll.launcher.config.template import PORT, run_file_text
 
 SITE = """
   atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND

@@ -11,10 +11,10 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.common.protocol.invite import INVITE, read_invite, write_invite
+from atoll.common.protocol.passes import ANYBODY, Role
 from atoll.core.settings import SettingsError
-from atoll.protocol.invite import INVITE, read_invite, write_invite
-from atoll.protocol.passes import ANYBODY, Role
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 
 DAY_S = 86_400
 LEARNERS = 8

@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import log_to_stderr
+from atoll.common.protocol import site
 from atoll.core.settings import LEAVE_S
 from atoll.demo.trainer.settings import TrainSettings, table_in
-from atoll.protocol import site
 from atoll.syncer.settings import from_table
 
 
@@ -55,7 +55,7 @@ def learner(
     """
     train = from_table(TrainSettings, table_in(settings or ()))
     from atoll.demo.trainer import loop
-    from atoll.learner import SiteOptions  # deferred: importing torch takes seconds
+    from atoll.learner.site_options import SiteOptions  # deferred: importing torch takes seconds
 
     log_to_stderr("info")
     options = SiteOptions(tapes=tapes, leave_s=leave_s, leave_on=(signal.SIGTERM, signal.SIGINT))

@@ -9,7 +9,7 @@ import typer
 from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
 from atoll.core.settings import SettingsError
-from atoll.launch.engines.calls import EngineError, printable
+from atoll.launcher.engines.calls import EngineError, printable
 
 
 def logs(

@@ -12,9 +12,9 @@ from rich.text import Text
 from atoll.cli import is_users_mistake
 from atoll.cli.headline import COLOURS
 from atoll.cli.output import AsJson, page, print_json
-from atoll.launch.overview import Overview, overview_of
-from atoll.launch.parts import at_once
-from atoll.runs.run_folder import RunFolder, folders_here
+from atoll.launcher.config.run_folder import RunFolder, folders_here
+from atoll.launcher.overview import Overview, overview_of
+from atoll.launcher.parts import at_once
 
 
 def ls(as_json: AsJson = False) -> None:

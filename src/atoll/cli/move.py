@@ -8,11 +8,11 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
-from atoll.protocol.invite import INVITE, invite_to, text_of
-from atoll.runs.run_folder import RunFolder, invite_at
-from atoll.store.log.identity import reserve
-from atoll.store.log.moving import move_run
-from atoll.store.places import checked_place, store_at
+from atoll.common.protocol.invite import INVITE, invite_to, text_of
+from atoll.common.store.log.identity import reserve
+from atoll.common.store.log.moving import move_run
+from atoll.common.store.places import checked_place, store_at
+from atoll.launcher.config.run_folder import RunFolder, invite_at
 
 
 def move(

@@ -19,7 +19,7 @@ def _run_argument(text: str) -> Any:
     def resolve(path: Path) -> Path:
         # Deferred, because --help must be quick.
         from atoll.core.settings import SettingsError
-        from atoll.runs.run_folder import RunFolder, folder_named, folders_here
+        from atoll.launcher.config.run_folder import RunFolder, folder_named, folders_here
 
         if len(path.parts) != 1 or path.is_file() or RunFolder(path).invite.exists():
             return path

@@ -9,12 +9,12 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import log_to_stderr
+from atoll.common.protocol.private import read_private
 from atoll.core.settings import LEAVE_S
-from atoll.node.keeper import keep_site
-from atoll.node.orphans import take_over
-from atoll.node.part import part_in
-from atoll.node.syncer_job import keep_syncer
-from atoll.protocol.private import read_private
+from atoll.launcher.node.keeper import keep_site
+from atoll.launcher.node.orphans import take_over
+from atoll.launcher.node.part import part_in
+from atoll.launcher.node.syncer_program import keep_syncer
 
 
 def part(

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from atoll.launch.relay import keep_relay
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.relay import keep_relay
 
 
 def relay(folder: Annotated[Path, typer.Argument(help="The run's folder.")]) -> None:

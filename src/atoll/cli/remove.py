@@ -11,17 +11,11 @@ import typer
 from atoll.cli.output import AsJson, Operated, print_json
 from atoll.cli.summary import summary
 from atoll.cli.watch import first_line
+from atoll.common.protocol.invite import read_invite
+from atoll.common.watcher import UnreachableError, ask_to_retire, ask_to_revoke, history_of
 from atoll.core.settings import SettingsError
 from atoll.deleting import delete_file
-from atoll.protocol.invite import read_invite
-from atoll.runs.run_folder import RunFolder, invite_at
-from atoll.runs.watcher import (
-    UnreachableError,
-    ask_to_retire,
-    ask_to_revoke,
-    history_of,
-    watcher_at,
-)
+from atoll.launcher.config.run_folder import RunFolder, invite_at, watcher_at
 from atoll.syncer.revocations import revoke_in_log
 
 POLL_S = 0.5

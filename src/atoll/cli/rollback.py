@@ -8,7 +8,7 @@ import typer
 
 from atoll.cli.output import AsJson, OwnFolder, print_json
 from atoll.cli.quantities import short_count
-from atoll.runs.run_folder import RunFolder
+from atoll.launcher.config.run_folder import RunFolder
 
 
 def rollback(
@@ -23,7 +23,7 @@ def rollback(
     Use this if the model is damaged. The syncer and sites can keep running: they all continue
     from the snapshot. Work merged since then no longer counts towards the budget.
     """
-    from atoll.store.log.rollback import roll_back  # deferred: importing torch takes seconds
+    from atoll.common.store.log.rollback import roll_back  # deferred: importing torch takes seconds
 
     folder = RunFolder(run)
     folder.own_secret()  # only the run's owner may do this

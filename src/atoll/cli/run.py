@@ -14,17 +14,17 @@ from typing import Annotated
 import typer
 
 from atoll.cli.output import AsJson, WaitsForOptimizer, log_to_stderr, print_json
+from atoll.common.links.endpoint import endpoint_of, find_invite
+from atoll.common.protocol import site
+from atoll.common.protocol.invite import Invite
+from atoll.common.store.places import address_of, is_bucket
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.marks import divided, marks_in
+from atoll.core.placeholders import divided, marks_in
 from atoll.core.settings import LEAVE_S, SettingsError
-from atoll.links.endpoint import endpoint_of, find_invite
-from atoll.node.restarts import Restarts
-from atoll.node.site_job import SiteJob
-from atoll.node.state import StateFile
-from atoll.node.supervisor import CommandLine, Supervisor
-from atoll.protocol import site
-from atoll.protocol.invite import Invite
-from atoll.store.places import address_of, is_bucket
+from atoll.launcher.node.restarts import Restarts
+from atoll.launcher.node.site_program import SiteJob
+from atoll.launcher.node.state import StateFile
+from atoll.launcher.node.supervisor import CommandLine, Supervisor
 
 WAIT_S = 300.0
 """How long to wait for a run to start in a bucket."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from atoll.observe.account import account_in
-from atoll.observe.status import HealthStatus, LearnerStatus, is_at_rest
-from atoll.runs.watcher import Poll
+from atoll.common.observe.account import account_in
+from atoll.common.observe.status import HealthStatus, LearnerStatus, is_at_rest
+from atoll.common.watcher import Poll
 
 
 @dataclass(frozen=True)

@@ -13,15 +13,15 @@ import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
 from atoll.cli.output import Served, log_to_stderr
+from atoll.common.observe.status import Status, is_at_rest, load_status
+from atoll.common.protocol import site
+from atoll.common.protocol.addresses import parse_address, refuse_plain_listener
+from atoll.common.store import StoreError
+from atoll.common.watcher import fetch_status
 from atoll.core.settings import SettingsError
-from atoll.observe.status import Status, is_at_rest, load_status
-from atoll.protocol import site
-from atoll.protocol.addresses import parse_address, refuse_plain_listener
-from atoll.runs.run_file import ignored_changes
-from atoll.runs.run_folder import RunFolder, invite_at
-from atoll.runs.sites import read_settings
-from atoll.runs.watcher import fetch_status
-from atoll.store import StoreError
+from atoll.launcher.config.run_file import ignored_changes
+from atoll.launcher.config.run_folder import RunFolder, invite_at
+from atoll.launcher.config.sites import read_settings
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import SILENCE_S
 

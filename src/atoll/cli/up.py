@@ -24,27 +24,33 @@ from atoll.cli.display import RunDisplay
 from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
+from atoll.common.observe.status import is_at_rest, outcome_in
+from atoll.core.method.state import Outcome
 from atoll.core.settings import SettingsError
-from atoll.core.syncer.state import Outcome
-from atoll.core.syncer.verdict import TO_CONTINUE
-from atoll.launch.advice import REPEAT, under_up
-from atoll.launch.core import EXIT_CODES
-from atoll.launch.down import WantedExport
-from atoll.launch.earlier_model import NOTE, last_fetched, note_new_start
-from atoll.launch.engines import kind_of
-from atoll.launch.experiment import experiment_of, saved_experiment
-from atoll.launch.found_run import found_run
-from atoll.launch.outputs import numbered
-from atoll.launch.parts import Places
-from atoll.launch.rescue import LogLostError
-from atoll.launch.survey import Survey
-from atoll.launch.up import Launch
-from atoll.launch.verdict import best_checkpoint
-from atoll.launch.wanted import Wanted
-from atoll.observe.status import is_at_rest, outcome_in
-from atoll.runs.progress import Progress
-from atoll.runs.run_folder import RunFolder, file_of_run, folder_named, invite_at, run_file_name
-from atoll.runs.sites import HERE, SitesFile, read_sites, sites_in
+from atoll.core.workload.verdict import TO_CONTINUE
+from atoll.launcher.advice import REPEAT, under_up
+from atoll.launcher.config.run_folder import (
+    RunFolder,
+    file_of_run,
+    folder_named,
+    invite_at,
+    run_file_name,
+)
+from atoll.launcher.config.sites import HERE, SitesFile, read_sites, sites_in
+from atoll.launcher.core import EXIT_CODES
+from atoll.launcher.down import WantedExport
+from atoll.launcher.earlier_model import NOTE, last_fetched, note_new_start
+from atoll.launcher.engines import kind_of
+from atoll.launcher.experiment import experiment_of, saved_experiment
+from atoll.launcher.found_run import found_run
+from atoll.launcher.outputs import numbered
+from atoll.launcher.parts import Places
+from atoll.launcher.progress import Progress
+from atoll.launcher.rescue import LogLostError
+from atoll.launcher.survey import Survey
+from atoll.launcher.up import Launch
+from atoll.launcher.verdict import best_checkpoint
+from atoll.launcher.wanted import Wanted
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""

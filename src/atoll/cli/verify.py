@@ -8,7 +8,7 @@ import typer
 from rich.table import Table
 
 from atoll.cli.output import AsJson, Recorded, page, print_json
-from atoll.observe.tape import verify as verifier
+from atoll.common.observe.tape import verify as verifier
 
 
 def verify(

@@ -30,13 +30,13 @@ from atoll.cli.headline import (
 from atoll.cli.output import Opens, Watched, print_json
 from atoll.cli.quantities import short_duration
 from atoll.cli.summary import has_verdict, is_over, summary
+from atoll.common.observe.account import account_in
+from atoll.common.observe.dashboard import saved
+from atoll.common.observe.status import Status
+from atoll.common.watcher import Poll, Watcher, history_of, page_address
 from atoll.core.settings import SettingsError
-from atoll.launch.overview import looking_at
-from atoll.observe.account import account_in
-from atoll.observe.page import saved
-from atoll.observe.status import Status
-from atoll.runs.run_folder import RunFolder
-from atoll.runs.watcher import Poll, Watcher, history_of, page_address, watcher_at
+from atoll.launcher.config.run_folder import RunFolder, watcher_at
+from atoll.launcher.overview import looking_at
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 FILE_COLUMNS = 200

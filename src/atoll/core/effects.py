@@ -46,7 +46,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Credit:
-    """What a merge adds to a seat's count (`syncer/ledger.py`), in the unit of the run's length.
+    """What a merge adds to a seat's count (`workload/ledger.py`), in the unit of the run's length.
     The other fields say how far the merged steps of a sliced loop reach, see `Sliced`.
     """
 
@@ -59,8 +59,8 @@ class Credit:
 @dataclass(frozen=True, slots=True)
 class MergeTerm:
     """A pseudo-gradient as part of a merge, with its weight and the factor that it is scaled by.
-    `counts` is the part of its steps that counts (see `syncer/shares.py`). The `scale` includes it.
-    A guest's work has no `credit`.
+    `counts` is the part of its steps that counts (see `workload/shares.py`). The `scale` includes
+    it. A guest's work has no `credit`.
     """
 
     pseudo_gradient: PseudoGradient
@@ -167,7 +167,7 @@ class InstallOrder:
     `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
     if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
     for late learners: their work fills that room when it arrives, so under "carry" the whole
-    pseudo-gradient is subtracted. Nor does it depend on shares (`syncer/shares.py`).
+    pseudo-gradient is subtracted. Nor does it depend on shares (`workload/shares.py`).
     """
 
     fragment: int

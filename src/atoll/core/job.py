@@ -11,7 +11,8 @@ of 8, an accumulation of 4 and 100 steps:
     4       1              8                400
 
 The syncer adds what changes while the run goes on: the factor for the learning rate
-(`syncer/scaling.py`), a loop's slice (`syncer/slices.py`), and the rows (`syncer/leases.py`).
+(`workload/learning_rate.py`), a loop's slice (`workload/slices.py`), and the rows
+(`workload/leases.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeVar
 
-from atoll.core.marks import UNMARKED, Marks, division_of
+from atoll.core.placeholders import UNMARKED, Marks, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
 
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """How a site's process has ended. It tells its supervisor, which decides what follows.
 
-outcome     the script's last lines    the supervisor (`node/endings.py`)
+outcome     the script's last lines    the supervisor (`launcher/node/endings.py`)
 RunEnded    run                        exits with 0, or with 2 if those lines fail
 PartDone    run                        the same
 SentHome    don't run                  exits with 2, which no scheduler restarts

@@ -16,10 +16,10 @@ for a new one.
 """
 
 SUSPENDED = "suspended"
-"""The run has sent its sites home, and goes on when they are started again (`syncer/ending.py`)."""
+"""The run has sent its sites home, and goes on when they are started again (`method/ending.py`)."""
 
 STALLED, HUNG = "stalled", "hung"
-"""A site's work doesn't count (`syncer/stalls.py`). A restart may only cure the second."""
+"""A site's work doesn't count (`method/stalls.py`). A restart may only cure the second."""
 
 OLD_COPY = "old_copy"
 """The syncer lacks versions that the learner has seen."""

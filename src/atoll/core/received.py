@@ -1,5 +1,5 @@
-"""What a site has seen its model receive. `jobs/inputs.py` observes it, and `syncer/check.py`
-compares the sites.
+"""What a site has seen its model receive. `learner/adapter/inputs.py` observes it, and
+`workload/batch_check.py` compares the sites.
 
 A site sends checksums of a few *samples* of its inputs. Each is `SAMPLE_BATCHES` batches in a row,
 and they begin at batch 0, 16, 32, 64, and so on.
@@ -39,11 +39,11 @@ class Received(NamedTuple):
     checksum: str = ""
     """The keyed checksum of that sample; empty if there is none yet."""
     stream_row: int = 0
-    """How far the site has read in its stream, if it has one (`syncer/seats.py`)."""
+    """How far the site has read in its stream, if it has one (`workload/seats.py`)."""
     skipped: int = 0
-    """How many steps in a row a GradScaler has skipped (`syncer/stalls.py`)."""
+    """How many steps in a row a GradScaler has skipped (`method/stalls.py`)."""
     sliced: Sliced | None = None
-    """None unless the loop trains on slices of its batches (`syncer/slices.py`)."""
+    """None unless the loop trains on slices of its batches (`workload/slices.py`)."""
 
 
 NOTHING = Received()

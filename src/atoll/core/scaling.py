@@ -1,6 +1,6 @@
 """What the syncer and the learners both need for scaling a fine-tune's learning rate.
 
-`syncer/scaling.py` explains the rule, and `learner/scaled_steps.py` applies it.
+`workload/learning_rate.py` explains the rule, and `learner/scaled_steps.py` applies it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Scaling(NamedTuple):
     momentum_power: float = 1.0
     """Adam's beta1 is raised to this power."""
     rate_limit: float = NO_LIMIT
-    """Its schedule's rate counts as at most this (`syncer/loops.py`)."""
+    """Its schedule's rate counts as at most this (`workload/loops.py`)."""
     beta2_power: float = 1.0
 
 

@@ -18,16 +18,16 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from atoll.core.settings import BUDGET_KEYS, SettingsError
-from atoll.core.syncer.leases import lease_size
+from atoll.core.workload.leases import lease_size
 from atoll.demo.trainer.settings import (
     Count,
     Positive,
     TrainSettings,
     words_of,
 )
-from atoll.runs.run_file import parse, read_with, table_of, to_plain
-from atoll.runs.run_folder import RunFolder
-from atoll.runs.sites import HERE, SitesFile, sites_in
+from atoll.launcher.config.run_file import parse, read_with, table_of, to_plain
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import HERE, SitesFile, sites_in
 from atoll.syncer.settings import SyncerSettings, from_table
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import torch
 
+from atoll.common.protocol.invite import read_invite
 from atoll.demo.trainer.data import load_sources
 from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import TrainSettings
 from atoll.demo.trainer.step import evaluate
+from atoll.launcher.config.run_folder import RunFolder
 from atoll.learner.follower import follow_run
-from atoll.protocol.invite import read_invite
-from atoll.runs.run_folder import RunFolder
 from atoll.tensors.describe import tensors_of
 
 POLL_S = 10.0

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from atoll.common.observe.dashboard.history import Sample, load_history
+from atoll.common.observe.held_out import is_ruined
+from atoll.common.observe.tape.read import Tapes
+from atoll.common.observe.tape.verify import LEDGER, verify
+from atoll.common.store.disk import write_whole
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradientId
 from atoll.demo.file import DemoFile
-from atoll.observe.held_out import is_ruined
-from atoll.observe.page.history import Sample, load_history
-from atoll.observe.tape.read import Tapes
-from atoll.observe.tape.verify import LEDGER, verify
-from atoll.runs.run_folder import RunFolder
-from atoll.store.disk import write_whole
+from atoll.launcher.config.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from atoll.demo.held_out_loss import PublishedLoss

@@ -11,15 +11,15 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from atoll.common.links import LinkError
+from atoll.common.observe.tape.read import read_tapes
+from atoll.common.protocol.invite import read_invite
+from atoll.common.watcher import tell_evaluation
 from atoll.demo.file import DemoFile
 from atoll.demo.report import KILL, Fault, Report, build_report, heal
-from atoll.launch.up import Launch
-from atoll.links import LinkError
-from atoll.observe.tape.read import read_tapes
-from atoll.protocol.invite import read_invite
-from atoll.runs.progress import Progress
-from atoll.runs.run_folder import RunFolder
-from atoll.runs.watcher import tell_evaluation
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.progress import Progress
+from atoll.launcher.up import Launch
 
 if TYPE_CHECKING:
     from atoll.demo.held_out_loss import PublishedLoss

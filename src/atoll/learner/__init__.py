@@ -1,33 +1,14 @@
-"""The API for training loops: `join`, the learner that it returns, and LR schedules.
+"""The program that runs inside the trainer's process, and makes it one learner of a run.
+
+    unedited/     hooks that attach Atoll to a training command without any change to its code
+    adapter/      `Site` and `attach`: the API that adapters for trainers are written with
+    dataloader/   gives each site its share of a `DataLoader`'s batches
+    distributed/  sites with several processes: DDP, FSDP and ZeRO
+    join.py       `atoll.join`, which returns a `Learner` (`learner.py`)
 
 Atoll changes the model's parameters only inside calls such as `join()` and `Learner.step()`, never
 in the background. `step()` never waits for the syncer or other learners. `join()` and `close()` may
 wait, up to a deadline.
+
+This file imports nothing, because `unedited/` is loaded by processes that never import torch.
 """
-
-from atoll.learner.data import DataStream
-from atoll.learner.errors import (
-    DataError,
-    DriverDiedError,
-    JoinError,
-    LearnerOverError,
-    TrainingOver,
-)
-from atoll.learner.join import join
-from atoll.learner.learner import Learner
-from atoll.learner.learning_rate import lr_by_progress, lr_lambda
-from atoll.learner.site_options import SiteOptions
-
-__all__ = [
-    "DataError",
-    "DataStream",
-    "DriverDiedError",
-    "JoinError",
-    "Learner",
-    "LearnerOverError",
-    "SiteOptions",
-    "TrainingOver",
-    "join",
-    "lr_by_progress",
-    "lr_lambda",
-]

@@ -1,8 +1,8 @@
 """Hands a training loop its part of the data that the sites share.
 
 A trainer's loader, `learner.batches` and `learner.streams` all take their indices from one
-`SharedRows`, which reads this site's leases (`core/syncer/leases.py`). Rows count as read once they
-are drawn, so a crash may skip the few that a DataLoader had prefetched.
+`SharedRows`, which reads this site's leases (`core/workload/leases.py`). Rows count as read once
+they are drawn, so a crash may skip the few that a DataLoader had prefetched.
 
 The loop waits only for its first leases, up to a deadline. After that, if it has none, it repeats
 rows in its own order: that is better than an idle GPU. Each time, it doubles its reserve.
@@ -20,9 +20,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from atoll.core.arithmetic import ceil_div
-from atoll.core.learner.lease_reader import LeaseReader
-from atoll.core.order import EpochOrder
-from atoll.core.syncer.leases import MOST_AHEAD
+from atoll.core.workload.lease_reader import LeaseReader
+from atoll.core.workload.leases import MOST_AHEAD
+from atoll.core.workload.order import EpochOrder
 from atoll.learner.driver import Channel
 from atoll.learner.errors import DataError
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 import torch
 from torch import Event, Tensor
 
-from atoll.learner.island.devices import has_passed, has_streams, training_stream
+from atoll.learner.distributed.devices import has_passed, has_streams, training_stream
 from atoll.tensors.describe import is_sharded
 
 Scalar = int | float | Tensor

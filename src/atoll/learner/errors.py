@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
+from atoll.common.links import LinkError
+from atoll.common.protocol import site
 from atoll.core.outcomes import Crashed, Refused
-from atoll.links import LinkError
-from atoll.protocol import site
 
 P = ParamSpec("P")
 T = TypeVar("T")

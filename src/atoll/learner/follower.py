@@ -14,20 +14,20 @@ from typing import TypeVar
 
 from torch import Tensor
 
+from atoll.common.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
+from atoll.common.links.endpoint import endpoint_of
+from atoll.common.links.over_network import NetworkTransport
+from atoll.common.links.over_store import StoreTransport
+from atoll.common.links.transfer_threads import Connection
+from atoll.common.links.transport import NEWEST, Transport
+from atoll.common.protocol.invite import Invite
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import OtherRun
+from atoll.common.store.log.chain import Chain
+from atoll.common.store.log.identity import check_run
 from atoll.errors import is_temporary
 from atoll.learner.run_terms import FirstContact
-from atoll.links import BadCopyError, LinkBrokenError, LinkError, RefusedError
-from atoll.links.endpoint import endpoint_of
-from atoll.links.over_network import NetworkTransport
-from atoll.links.over_store import StoreTransport
-from atoll.links.transfer_threads import Connection
-from atoll.links.transport import NEWEST, Transport
-from atoll.protocol.invite import Invite
-from atoll.store import StoreError
-from atoll.store.interface import Blobs
-from atoll.store.log import OtherRun
-from atoll.store.log.chain import Chain
-from atoll.store.log.identity import check_run
 from atoll.tensors import Layout
 from atoll.tensors.flat import scatter_
 from atoll.tensors.published import Published

@@ -31,6 +31,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from atoll.common.links import LinkBrokenError, LinkError, RefusedError
+from atoll.common.links.endpoint import Endpoint, endpoint_of, find_invite
+from atoll.common.protocol import AccessError, site
+from atoll.common.protocol.invite import Invite
+from atoll.common.protocol.model_files import ModelFiles
 from atoll.core.events import JoinAsked
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.job import Assignment
@@ -38,15 +43,15 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
 from atoll.learner.data import DataGroup
+from atoll.learner.distributed.one_process import OneProcess
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.saved_shard import ShardDescription
+from atoll.learner.distributed.setup import jobs_for, saved_versions
+from atoll.learner.distributed.together import Together
+from atoll.learner.distributed.weights import Weights, modules_of, reshard
+from atoll.learner.distributed.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
 from atoll.learner.driver import Channel, LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
-from atoll.learner.island.one_process import OneProcess
-from atoll.learner.island.ranks import Alone, Ranks
-from atoll.learner.island.saved_shard import ShardDescription
-from atoll.learner.island.setup import jobs_for, saved_versions
-from atoll.learner.island.together import Together
-from atoll.learner.island.weights import Weights, modules_of, reshard
-from atoll.learner.island.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
 from atoll.learner.learner import Learner, Membership
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
@@ -63,11 +68,6 @@ from atoll.learner.scaled_steps import (
 )
 from atoll.learner.site_options import SiteOptions, with_environment
 from atoll.learner.spot_checks import SpotChecks
-from atoll.links import LinkBrokenError, LinkError, RefusedError
-from atoll.links.endpoint import Endpoint, endpoint_of, find_invite
-from atoll.protocol import AccessError, site
-from atoll.protocol.invite import Invite
-from atoll.protocol.model_files import ModelFiles
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.describe import (
     canonical_tensors,

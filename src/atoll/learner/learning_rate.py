@@ -15,7 +15,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
 from atoll.learner.learner import Learner
-from atoll.patching import wrap
+from atoll.learner.patching import wrap
 
 COUNTERS = ("last_epoch", "last_batch_iteration")
 """Where the schedulers of torch and of DeepSpeed count their steps."""

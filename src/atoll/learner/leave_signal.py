@@ -14,8 +14,8 @@ import threading
 from collections.abc import Sequence
 from types import FrameType
 
+from atoll.common.protocol import site
 from atoll.learner.errors import JoinError
-from atoll.protocol import site
 
 
 def require_main_thread(signals: Sequence[signal.Signals]) -> None:

@@ -20,8 +20,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from atoll.learner.island.weights import modules_of
-from atoll.protocol.model_files import (
+from atoll.common.protocol.model_files import (
     MAX_FILES,
     MODEL_FILES_BYTES,
     Dtype,
@@ -30,6 +29,7 @@ from atoll.protocol.model_files import (
     is_sentence_layer,
     model_files_in,
 )
+from atoll.learner.distributed.weights import modules_of
 from atoll.tensors.describe import describe, place_of
 
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}

@@ -16,17 +16,17 @@ from typing import Annotated, Any
 
 import msgspec
 
+from atoll.common.links import LinkBrokenError, LinkError, RefusedError
+from atoll.common.links.bulk_connection import Request
+from atoll.common.links.choice import transport_for
+from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.transport import decoded
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
+from atoll.common.protocol.model_files import ModelFiles, model_files_in
 from atoll.core.backoff import next_pause_s
 from atoll.core.job import RunRules
 from atoll.core.settings import JobSettings, ProtocolSettings, SettingsError, StartSetting
-from atoll.links import LinkBrokenError, LinkError, RefusedError
-from atoll.links.bulk_connection import Request
-from atoll.links.choice import transport_for
-from atoll.links.endpoint import Endpoint
-from atoll.links.transport import decoded
-from atoll.protocol import WireError
-from atoll.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
-from atoll.protocol.model_files import ModelFiles, model_files_in
 from atoll.tensors import Layout, first_difference
 from atoll.tensors.settings import Codec
 from atoll.tensors.tiles import TILE_NUMEL

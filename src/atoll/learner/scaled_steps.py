@@ -1,9 +1,10 @@
 """Changes an optimizer's settings for the duration of each step.
 
-A fine-tune's sites multiply their learning rate by the run's factor (`core/syncer/scaling.py`).
-They also shorten Adam's momentum, so that it spans the same share of the run as on one machine:
-with four sites and whole batches, a beta1 of 0.9 becomes 0.9 ** 4 = 0.66. And an optimizer that has
-lost its state warms up again. A new model's sites only lengthen Adam's second moment.
+A fine-tune's sites multiply their learning rate by the run's factor
+(`core/workload/learning_rate.py`). They also shorten Adam's momentum, so that it spans the same
+share of the run as on one machine: with four sites and whole batches, a beta1 of 0.9 becomes 0.9 **
+4 = 0.66. And an optimizer that has lost its state warms up again. A new model's sites only lengthen
+Adam's second moment.
 
 **The ceiling.** A rate that is already high can't be multiplied: MiniLM stops learning at 1.7e-3.
 Adam changes every weight by about the rate, so a layer's output changes with the rate times its

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from atoll.common.protocol import site
 from atoll.core.settings import LEAVE_S
-from atoll.protocol import site
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,10 +40,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from atoll.learner.device_scalars import DeviceScalars
+from atoll.learner.distributed.division import Slice
+from atoll.learner.distributed.model_access import ModelAccess
+from atoll.learner.distributed.zero import ZeroWeights, engine_of
 from atoll.learner.errors import LearnerOverError
-from atoll.learner.island.division import Slice
-from atoll.learner.island.model_access import ModelAccess
-from atoll.learner.island.zero import ZeroWeights, engine_of
 from atoll.learner.optimizers import CopySearch, addresses_of, parameters_of
 from atoll.tensors.describe import is_sharded, local_shard
 

@@ -13,18 +13,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
+from atoll.common.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
+from atoll.common.links.transfer_threads import Connection
+from atoll.common.links.transport import TileUpload, Transport
+from atoll.common.store.log.chain import tile_digest, version_digest
+from atoll.common.store.log.values import Arrivals
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
-from atoll.learner.island.jobs import CutJob, Jobs
-from atoll.learner.island.shard import NotFiniteError
-from atoll.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
-from atoll.links.transfer_threads import Connection
-from atoll.links.transport import TileUpload, Transport
-from atoll.store.log.chain import tile_digest, version_digest
-from atoll.store.log.values import Arrivals
+from atoll.learner.distributed.operations import CutJob, Jobs
+from atoll.learner.distributed.shard import NotFiniteError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 

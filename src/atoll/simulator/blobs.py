@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 
-from atoll.store.interface import ANY, Body
+from atoll.common.store.interface import ANY, Body
 
 
 class MemoryBlobs:

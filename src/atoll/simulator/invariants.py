@@ -1,6 +1,6 @@
 """Checks of a core's state that must hold after every event.
 
-Each check returns a list of problems, as sentences. `observe/tape/checks.py` has one more,
+Each check returns a list of problems, as sentences. `common/observe/tape/checks.py` has one more,
 `check_learner`. `TrainedItems` checks that a whole run trains every item of its data.
 """
 
@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.core.learner.state import LEAVING, OVER, LearnerState
-from atoll.core.syncer.leases import LeaseBook
-from atoll.core.syncer.roster import BUSY, LIVE
-from atoll.core.syncer.state import Fragment, SyncerState
+from atoll.core.method.roster import BUSY, LIVE
+from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.workload.leases import LeaseBook
 
 
 class Violation(AssertionError):
@@ -27,7 +27,7 @@ def require(party: str, wrong: list[str]) -> None:
 def check_syncer(state: SyncerState) -> list[str]:
     """Rounds, merges and waiting pseudo-gradients fit together, and running counts are right.
 
-    That no work is merged twice is checked in `observe/tape/checks.py`.
+    That no work is merged twice is checked in `common/observe/tape/checks.py`.
     """
     wrong: list[str] = []
     for fragment in state.fragments:

@@ -14,10 +14,10 @@ from atoll.core.effects import Effect, Merge
 from atoll.core.events import Arrived, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
+from atoll.core.method.state import INITIAL, TRAINING
+from atoll.core.method.sync_interval import SyncInterval
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
-from atoll.core.sync_interval import SyncInterval
-from atoll.core.syncer.state import INITIAL, TRAINING
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes

@@ -11,8 +11,8 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.core import LearnerCore
-from atoll.core.learner.lease_reader import LeaseReader
 from atoll.core.learner.state import JOINING, OVER, READING, TRAINING
+from atoll.core.workload.lease_reader import LeaseReader
 from atoll.simulator.network import Island, Link
 from atoll.simulator.wire import Lane
 from atoll.tensors.sizes import MAX_BUFFERS

@@ -51,7 +51,7 @@ class Island:
     weights: str = ""
     """A name for the weights that it loads. Without one, it always downloads version 0."""
     num_processes: int = 1
-    """Several processes agree on everything a step later (`learner/island/together.py`)."""
+    """Several processes agree on everything a step later (`learner/distributed/together.py`)."""
     coding_s: float = 0.0
     """How long it needs to encode or decode a fragment."""
     pauses: tuple[tuple[int, float], ...] = ()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from atoll.protocol.constants import KEPT_INCREMENTS
+from atoll.common.protocol.constants import KEPT_INCREMENTS
 from atoll.simulator.network import Link
 from atoll.tensors.pieces import FragmentLayout
 from atoll.tensors.settings import Codec

@@ -14,7 +14,7 @@ import asyncio
 import time
 from typing import Protocol
 
-from atoll.protocol.passes import Pass
+from atoll.common.protocol.passes import Pass
 from atoll.syncer import Refusal
 
 MAX_CONNECTIONS = 32

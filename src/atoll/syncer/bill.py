@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import time
 
+from atoll.common.observe.account import Account, SiteAccount
+from atoll.common.store.log.entries import Usage
+from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED, SUSPENDED
-from atoll.core.syncer.state import TRAINING
-from atoll.observe.account import Account, SiteAccount
-from atoll.store.log.entries import Usage
 from atoll.syncer.driver import SyncerDriver
 
 HOUR_S = 3600.0

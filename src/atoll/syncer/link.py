@@ -8,8 +8,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+from atoll.common.protocol.passes import Pass
 from atoll.core.messages import Standing
-from atoll.protocol.passes import Pass
 from atoll.syncer import Refusal
 
 REFUSED = 1008

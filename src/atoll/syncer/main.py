@@ -26,18 +26,18 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from atoll.common.protocol import site
+from atoll.common.protocol.addresses import refuse_plain_listener
+from atoll.common.protocol.passes import run_id
+from atoll.common.store import BucketFailed, DiskFailed, DiskFull, StoreError
+from atoll.common.store.log import Fenced
+from atoll.common.store.log.identity import check_run
+from atoll.common.store.log.reader import blobs_of
 from atoll.core.outcomes import Refused
 from atoll.errors import is_temporary
-from atoll.merger import MergerLost
-from atoll.protocol import site
-from atoll.protocol.addresses import refuse_plain_listener
-from atoll.protocol.passes import run_id
-from atoll.store import BucketFailed, DiskFailed, DiskFull, StoreError
-from atoll.store.log import Fenced
-from atoll.store.log.identity import check_run
-from atoll.store.log.reader import blobs_of
 from atoll.syncer import SyncerError
 from atoll.syncer.api.accept import listen
+from atoll.syncer.merger import MergerLost
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.standby import OVER, POLL_S, TRY, WAIT, OwnerWatch, Turn

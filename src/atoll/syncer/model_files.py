@@ -1,4 +1,4 @@
-"""Stores the model's files (`protocol/model_files.py`) next to the run's log."""
+"""Stores the model's files (`common/protocol/model_files.py`) next to the run's log."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from atoll.protocol import WireError
-from atoll.protocol.model_files import ModelFiles, model_files_in
-from atoll.store.interface import Blobs
-from atoll.store.log import documents
+from atoll.common.protocol import WireError
+from atoll.common.protocol.model_files import ModelFiles, model_files_in
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import documents
 from atoll.syncer import Refusal
 
 

@@ -11,8 +11,8 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from atoll.core.method.quorum import ABANDONED
 from atoll.core.reasons import Reason
-from atoll.core.syncer.quorum import ABANDONED
 
 BLAMED_S = 60.0
 """How long the status flags a learner after it last sent unusable work."""

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.common.observe.tape.format import Header
+from atoll.common.observe.tape.record import TapeWriter
+from atoll.common.store.log.chain import Chain, Stored
 from atoll.core import effects as fx
 from atoll.core import events as ev
+from atoll.core.method.roster import LEFT
+from atoll.core.method.state import SyncerState
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.roster import LEFT
-from atoll.core.syncer.state import SyncerState
-from atoll.observe.tape.format import Header
-from atoll.observe.tape.record import TapeWriter
-from atoll.store.log.chain import Chain, Stored
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging

@@ -6,18 +6,18 @@ import logging
 from dataclasses import replace
 from typing import Any
 
+from atoll.common import machine
+from atoll.common.protocol.records import RecordError, unpack
+from atoll.common.store.log.entries import Chosen, Decided, NewVersion, uses_removed_feature
+from atoll.common.store.log.reader import Recovered
+from atoll.common.store.log.snapshots import Snapshot, snapshot_name
+from atoll.common.store.log.versions import stored_model
 from atoll.core import events as ev
+from atoll.core.method.state import SyncerState
 from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.syncer.seats import Seat
-from atoll.core.syncer.state import SyncerState
-from atoll.merger import machine
-from atoll.protocol.records import RecordError, unpack
-from atoll.store.log.entries import Chosen, Decided, NewVersion, uses_removed_feature
-from atoll.store.log.reader import Recovered
-from atoll.store.log.snapshots import Snapshot, snapshot_name
-from atoll.store.log.versions import stored_model
+from atoll.core.workload.seats import Seat
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
@@ -61,7 +61,7 @@ def upload_limit_bytes(settings: SyncerSettings) -> int:
     if service.memory_bytes:
         return service.memory_bytes
     if service.ray:
-        from atoll.merger.on_ray import cluster_memory_bytes
+        from atoll.syncer.merger.on_ray import cluster_memory_bytes
 
         return int(machine.UPLOAD_SHARE * cluster_memory_bytes())
     return int(machine.UPLOAD_SHARE * machine.memory_bytes())

@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from atoll.protocol.passes import Pass
-from atoll.store.interface import Blobs
-from atoll.store.log.entries import Revoked, Stopped
-from atoll.store.log.moving import moved_to
-from atoll.store.log.reader import Recovered, read_run
-from atoll.store.log.writer import take_over
+from atoll.common.protocol.passes import Pass
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log.entries import Revoked, Stopped
+from atoll.common.store.log.moving import moved_to
+from atoll.common.store.log.reader import Recovered, read_run
+from atoll.common.store.log.writer import take_over
 from atoll.syncer import Refusal
 from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 

@@ -21,27 +21,25 @@ from typing import Any
 
 from aiohttp import web
 
+from atoll.common.observe.account import Account, account_in
+from atoll.common.observe.dashboard.history import History
+from atoll.common.observe.health import DEGRADED, STOPPED
+from atoll.common.observe.status import HealthStatus, load_status
+from atoll.common.protocol.addresses import Address, refuse_plain_listener
+from atoll.common.protocol.constants import ROOT
+from atoll.common.protocol.passes import Secret, run_id
+from atoll.common.protocol.tls import ServerContext
+from atoll.common.store.disk import Disk
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import Fenced, OtherRun, documents
+from atoll.common.store.log.identity import check_run
+from atoll.common.store.log.moving import moved_to
+from atoll.common.store.log.reader import Recovered, blobs_of, read_run_in
+from atoll.common.store.log.writer import Writer, begin_run, take_over
+from atoll.common.store.places import check_store, is_bucket
+from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.reasons import ENDED
-from atoll.core.syncer.state import INITIAL, TRAINING
-from atoll.merger import MergerFailed, MergerLost
-from atoll.merger.pool import MergerPool, PoolOptions
-from atoll.observe.account import Account, account_in
-from atoll.observe.health import DEGRADED, STOPPED
-from atoll.observe.page.history import History
-from atoll.observe.status import HealthStatus, load_status
-from atoll.protocol.addresses import Address, refuse_plain_listener
-from atoll.protocol.constants import ROOT
-from atoll.protocol.passes import Secret, run_id
-from atoll.protocol.tls import ServerContext
-from atoll.store.disk import Disk
-from atoll.store.folder import FolderBlobs
-from atoll.store.interface import Blobs
-from atoll.store.log import Fenced, OtherRun, documents
-from atoll.store.log.identity import check_run
-from atoll.store.log.moving import moved_to
-from atoll.store.log.reader import Recovered, blobs_of, read_run_in
-from atoll.store.log.writer import Writer, begin_run, take_over
-from atoll.store.places import check_store, is_bucket
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.api.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
 from atoll.syncer.api.authorize import guard, route
@@ -53,6 +51,8 @@ from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.bill import Bill
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.merger import MergerFailed, MergerLost
+from atoll.syncer.merger.pool import MergerPool, PoolOptions
 from atoll.syncer.notes import Notes
 from atoll.syncer.recovery import recover, saved_state
 from atoll.syncer.revocations import revocations_in
@@ -401,7 +401,7 @@ class SyncerService:
 
 
 def _connect_to_ray(address: str, is_shared: bool) -> None:
-    from atoll.merger.on_ray import connect
+    from atoll.syncer.merger.on_ray import connect
 
     if not is_shared:
         raise SyncerError(

@@ -1,7 +1,7 @@
 """The syncer's settings and their validation.
 
-Users write them in a run file, which `runs/run_file.py` reads. The model's layout isn't a
-setting, because the first learner sends it.
+Users write them in a run file, which `launcher/config/run_file.py` reads. The model's layout isn't
+a setting, because the first learner sends it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 import msgspec
 
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.addresses import parse_address
+from atoll.common.store.log.entries import checked_name
+from atoll.common.store.log.retention import Retention
 from atoll.core.scaling import FINE_TUNE, NEW_GAME, NOT_NEW, outer_momentum
 from atoll.core.settings import (
     INTERNAL,
@@ -23,10 +27,6 @@ from atoll.core.settings import (
     refuse_unknown,
     usual_H,
 )
-from atoll.protocol import AccessError
-from atoll.protocol.addresses import parse_address
-from atoll.store.log.entries import checked_name
-from atoll.store.log.retention import Retention
 from atoll.tensors import Layout
 from atoll.tensors.settings import (
     CODECS,

@@ -26,18 +26,24 @@ from msgspec import Struct
 from msgspec.structs import replace
 from rich.filesize import decimal
 
-from atoll.merger import MergerFailed
-from atoll.merger.orders import FULL
-from atoll.merger.pool import MergerPool
-from atoll.protocol.constants import KEPT_INCREMENTS
-from atoll.protocol.records import pack
-from atoll.store import DiskFull, StoreError
-from atoll.store.folder import FolderBlobs
-from atoll.store.log.chain import ALL, Chain, Stored, place_of
-from atoll.store.log.entries import Folded
-from atoll.store.log.retention import FOLD_AT, Retention, beyond_share, make_room, remove_unneeded
-from atoll.store.log.snapshots import Kept, Snapshot, write_snapshot
+from atoll.common.protocol.constants import KEPT_INCREMENTS
+from atoll.common.protocol.records import pack
+from atoll.common.store import DiskFull, StoreError
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.log.chain import ALL, Chain, Stored, place_of
+from atoll.common.store.log.entries import Folded
+from atoll.common.store.log.retention import (
+    FOLD_AT,
+    Retention,
+    beyond_share,
+    make_room,
+    remove_unneeded,
+)
+from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.syncer.context import Context
+from atoll.syncer.merger import MergerFailed
+from atoll.syncer.merger.orders import FULL
+from atoll.syncer.merger.pool import MergerPool
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.threads import EntryId
 from atoll.tensors.sizes import DISK_SHARE, encoded_bytes

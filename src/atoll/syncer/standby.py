@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from atoll.store import StoreError
-from atoll.store.interface import Blobs
-from atoll.store.log import RunNotFound
-from atoll.store.log.entries import Entry, Moved, Stopped
-from atoll.store.log.reader import Cursor, Trimmed, read_run
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import RunNotFound
+from atoll.common.store.log.entries import Entry, Moved, Stopped
+from atoll.common.store.log.reader import Cursor, Trimmed, read_run
 
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""

@@ -26,14 +26,14 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import TypeVar
 
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import Fenced, OtherRun
+from atoll.common.store.log.chain import version_name
+from atoll.common.store.log.entries import Fact, Stopped, Usage
+from atoll.common.store.log.identity import check_run
+from atoll.common.store.log.writer import Writer
 from atoll.core.events import NEVER
-from atoll.store import StoreError
-from atoll.store.interface import Blobs
-from atoll.store.log import Fenced, OtherRun
-from atoll.store.log.chain import version_name
-from atoll.store.log.entries import Fact, Stopped, Usage
-from atoll.store.log.identity import check_run
-from atoll.store.log.writer import Writer
 from atoll.syncer import Refusal, starting
 from atoll.threads import new_thread, thread_pool
 

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
+from atoll.common.protocol.constants import Committed
 from atoll.core.ids import PseudoGradientId
 from atoll.core.reasons import Reason
-from atoll.merger.orders import UploadId
-from atoll.protocol.constants import Committed
 from atoll.syncer import Refusal
+from atoll.syncer.merger.orders import UploadId
 
 FATES_KEPT = 4096
 MERGED = Reason("merged")

@@ -3,7 +3,8 @@
     published(v + 1) = published(v) + decode(increment)
 
 The multiplication (inside decode) and the addition are rounded separately, never fused, so every
-device gets the same result. `store/log/values.py` reads the files of an `Update`, and checks them.
+device gets the same result. `common/store/log/values.py` reads the files of an `Update`, and checks
+them.
 """
 
 from __future__ import annotations

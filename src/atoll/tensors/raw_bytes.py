@@ -35,7 +35,7 @@ def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
     """Uninitialised memory for a file. If such files are common, it is kept for the next one.
 
     Files are made by one thread and freed by another. With malloc, each thread would keep as much
-    as it has ever held. Mergers tell malloc to use one heap instead (`merger/process.py`).
+    as it has ever held. Mergers tell malloc to use one heap instead (`syncer/merger/process.py`).
     """
     if num_bytes < GRAIN_BYTES or "MALLOC_MMAP_MAX_" in os.environ:
         # From numpy, because glibc rarely reuses the aligned blocks that torch asks for.

@@ -24,12 +24,12 @@ It applies these rules in order:
 
 So a trusted learner that sends nonsense only changes the model by about its share.
 
-If the sites' data is non-IID (`core/syncer/shares.py`), honest pseudo-gradients do oppose each
+If the sites' data is non-IID (`core/workload/shares.py`), honest pseudo-gradients do oppose each
 other. Rule 3 is then off, and rule 5 only applies to those that are still too strong after the core
 has scaled them.
 
 These rules handle accidents, and only trusted learners take part in them. **Guests**
-(`core/syncer/guests.py`) may lie on purpose, and in any number. So each is compared with the
+(`core/method/guests.py`) may lie on purpose, and in any number. So each is compared with the
 trusted work in its merge, and with nothing else:
 
 * Its work is scaled down to the strength of the trusted work, and until no value changes more than

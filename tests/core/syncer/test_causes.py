@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from atoll.core.ids import Mark
+from atoll.core.method.roster import AWAY, LIVE, new_member
+from atoll.core.method.state import Fragment, Missing, Rival, SyncerState, new_state
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import (
@@ -17,8 +19,6 @@ from atoll.core.syncer.causes import (
     UNSENT,
     causes_of,
 )
-from atoll.core.syncer.roster import AWAY, LIVE, new_member
-from atoll.core.syncer.state import Fragment, Missing, Rival, SyncerState, new_state
 
 H = 8
 

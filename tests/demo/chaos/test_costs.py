@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from atoll.common.observe.tape.read import read_tapes
 from atoll.demo.report import Fault, heal
-from atoll.observe.tape.read import read_tapes
 from atoll.simulator.world import World
-from observe.tape.recorded import stormy_run
+from common.observe.tape.recorded import stormy_run
 
 KILLED_S, CUT_S, SYNCER_KILLED_S, BACK_S, STARTED_S, END_S = 50.0, 65.0, 73.0, 78.0, 93.0, 153.0
 WHOLE = (0.0, END_S)

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import warm
-from atoll.store.folder import FolderBlobs
-from atoll.store.log.chain import ALL, INCREMENT, Chain, Stored, version_name
-from atoll.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
+from atoll.common.store.folder import FolderBlobs
+from atoll.common.store.log.chain import ALL, INCREMENT, Chain, Stored, version_name
+from atoll.common.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
 
 BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 HOUR_S = 3600.0

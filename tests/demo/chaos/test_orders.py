@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from atoll.common.store import DiskFull
+from atoll.common.store.folder import TEMPORARY, FolderBlobs
+from atoll.common.store.log.entries import Decided
+from atoll.common.store.log.reader import read_run
+from atoll.common.store.log.writer import begin_run
 from atoll.demo.chaos.faults import tear_log, tear_snapshot
 from atoll.demo.chaos.orders import DISK_FULL, DiskOnOrders, order_for
-from atoll.store import DiskFull
-from atoll.store.folder import TEMPORARY, FolderBlobs
-from atoll.store.log.entries import Decided
-from atoll.store.log.reader import read_run
-from atoll.store.log.writer import begin_run
-from store.log.test_disk import snapshot_of
-from store.log.test_owners import facts_of
+from common.store.log.test_disk import snapshot_of
+from common.store.log.test_owners import facts_of
 
 
 def test_ordered_full_disk_loses_nothing(tmp_path: Path) -> None:

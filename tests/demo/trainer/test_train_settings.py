@@ -19,7 +19,7 @@ from atoll.demo.trainer.settings import (
     table_in,
     words_of,
 )
-from atoll.runs.run_file import table_of
+from atoll.launcher.config.run_file import table_of
 from atoll.syncer.settings import from_table
 
 

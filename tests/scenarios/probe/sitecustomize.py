@@ -131,7 +131,7 @@ def shrink_tiles(module: Any) -> None:
 
 
 HOOKS = {
-    "atoll.learner.island.jobs": record_installs,
+    "atoll.learner.distributed.operations": record_installs,
     "atoll.learner.learner": watch_steps,
     "atoll.syncer.settings": shrink_tiles,
 }

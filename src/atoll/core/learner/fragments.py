@@ -69,9 +69,9 @@ from atoll.core.learner.state import (
     LearnerState,
     Transfer,
 )
+from atoll.core.method.weights import scale_of
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.weights import scale_of
 
 UPLOADS_QUEUED = 2
 """One is being sent and one is ready. More would only go stale."""

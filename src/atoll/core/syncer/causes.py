@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from atoll.core.method.roster import AWAY
+from atoll.core.method.state import LOST_LINK, RIVALRY_S, Missing, Rival, SyncerState
+from atoll.core.method.sync_interval import Speeds, SyncInterval
+from atoll.core.method.weights import MISCOUNTED
 from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
-from atoll.core.sync_interval import Speeds, SyncInterval
-from atoll.core.syncer.roster import AWAY
-from atoll.core.syncer.state import LOST_LINK, RIVALRY_S, Missing, Rival, SyncerState
-from atoll.core.syncer.weights import MISCOUNTED
 
 DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
 UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"

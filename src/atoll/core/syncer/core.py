@@ -57,19 +57,21 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.events import NEVER
+from atoll.core.method import intervals, stalls
+from atoll.core.method.journal import Journal
+from atoll.core.method.members import Members
+from atoll.core.method.news import news_for
+from atoll.core.method.phases import Phases
+from atoll.core.method.roster import AWAY, LIVE, Member
+from atoll.core.method.rounds import Rounds
+from atoll.core.method.state import FINISHING, Stop, SyncerState, check_restored, new_state
+from atoll.core.method.weights import BEYOND_COUNT, BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
 from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import intervals, loops, progress, scaling, shares, stalls, verdict
-from atoll.core.syncer.journal import Journal
-from atoll.core.syncer.leases import MOST_AHEAD, fields_of
-from atoll.core.syncer.members import Members
-from atoll.core.syncer.news import news_for
-from atoll.core.syncer.phases import Phases
-from atoll.core.syncer.roster import AWAY, LIVE, Member
-from atoll.core.syncer.rounds import Rounds
-from atoll.core.syncer.state import FINISHING, Stop, SyncerState, check_restored, new_state
 from atoll.core.syncer.status import CoreStatus, status_of
-from atoll.core.syncer.weights import BEYOND_COUNT, BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
+from atoll.core.workload import learning_rate as scaling
+from atoll.core.workload import loops, progress, shares, verdict
+from atoll.core.workload.leases import MOST_AHEAD, fields_of
 
 NEWS = Reason("news", "what it has not heard yet")
 MOST_STEPS_AHEAD = 2

@@ -6,31 +6,22 @@ import math
 from typing import TypedDict
 
 from atoll.core.arithmetic import total
-from atoll.core.changes import SiteChanges, lines_of
 from atoll.core.events import NEVER
+from atoll.core.method import ending, intervals, stalls
+from atoll.core.method.news import progress_for
+from atoll.core.method.quorum import Round
+from atoll.core.method.roster import AWAY, BUSY, LIVE
+from atoll.core.method.state import FINISHING, INITIAL, TRAINING, Fragment, Outcome, SyncerState
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer import (
-    check,
-    ending,
-    extent,
-    intervals,
-    ledger,
-    loops,
-    progress,
-    shares,
-    stalls,
-    verdict,
-)
 from atoll.core.syncer.causes import enumerated
-from atoll.core.syncer.news import progress_for
-from atoll.core.syncer.quorum import Round
-from atoll.core.syncer.roster import AWAY, BUSY, LIVE
-from atoll.core.syncer.state import FINISHING, INITIAL, TRAINING, Fragment, Outcome, SyncerState
+from atoll.core.workload import batch_check as check
+from atoll.core.workload import extent, ledger, loops, progress, shares, verdict
+from atoll.core.workload.changes import SiteChanges, lines_of
 
 
 class CoreStatus(TypedDict, total=False):
-    """What the syncer's core knows about a run. `observe/status.py` adds the rest."""
+    """What the syncer's core knows about a run. `common/observe/status.py` adds the rest."""
 
     run: str
     epoch: int
@@ -83,7 +74,7 @@ class CoreStatus(TypedDict, total=False):
     bad_fit: str
     """See `shares.bad_fit`."""
     changes: list[str]
-    """What Atoll changes in the sites' training (`core/changes.py`)."""
+    """What Atoll changes in the sites' training (`core/workload/changes.py`)."""
     findings: list[str]
     """What the models have received (`check.py`)."""
     outlook: list[str]

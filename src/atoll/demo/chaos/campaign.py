@@ -16,6 +16,10 @@ from pathlib import Path
 
 import msgspec
 
+from atoll.common.observe.status import Status
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import read_invite, text_of
+from atoll.common.protocol.passes import Role
 from atoll.core.settings import SettingsError
 from atoll.demo import report
 from atoll.demo.chaos.fault_file import TimedFault
@@ -26,16 +30,12 @@ from atoll.demo.chaos.network import Links
 from atoll.demo.chaos.orders import obeying
 from atoll.demo.file import DemoFile
 from atoll.demo.session import Session
-from atoll.launch.engines.calls import EngineError
-from atoll.launch.up import Launch
-from atoll.launch.wanted import Wanted
-from atoll.node.part import Part
-from atoll.observe.status import Status
-from atoll.protocol.addresses import Address
-from atoll.protocol.invite import read_invite, text_of
-from atoll.protocol.passes import Role
-from atoll.runs.progress import Progress
-from atoll.runs.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
+from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port, refuse_taken
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.node.part import Part
+from atoll.launcher.progress import Progress
+from atoll.launcher.up import Launch
+from atoll.launcher.wanted import Wanted
 
 TOGETHER_S = 600.0
 """The time allowed for all learners to start training."""

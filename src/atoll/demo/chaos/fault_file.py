@@ -31,7 +31,7 @@ from msgspec import Meta
 
 from atoll.core.settings import SettingsError
 from atoll.demo.chaos.kinds import KINDS, SYNCER, Kind, kind_named
-from atoll.runs.run_file import read_toml, read_with
+from atoll.launcher.config.run_file import read_toml, read_with
 from atoll.syncer.settings import from_table
 
 # Reading a file checks these limits. The upper one rules out `inf`.

@@ -14,17 +14,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.common.store.folder import TEMPORARY, FolderBlobs
+from atoll.common.store.listing import own_names
+from atoll.common.store.log import LogDamaged
+from atoll.common.store.log.reader import LOG
+from atoll.common.store.log.snapshots import SNAPSHOTS, read_snapshot
 from atoll.deleting import delete_file
 from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.kinds import KINDS, SYNCER
 from atoll.demo.chaos.network import WHOLE, Links
 from atoll.demo.chaos.orders import DISK_FULL, order_for, pid_of
 from atoll.demo.chaos.proxy import Shape
-from atoll.store.folder import TEMPORARY, FolderBlobs
-from atoll.store.listing import own_names
-from atoll.store.log import LogDamaged
-from atoll.store.log.reader import LOG
-from atoll.store.log.snapshots import SNAPSHOTS, read_snapshot
 
 CUT = Shape(cut=True)
 SLOW = Shape(mbit_s=1.0, delay_s=0.1)

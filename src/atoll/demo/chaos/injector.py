@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from atoll.common.observe.status import Status
 from atoll.demo.chaos.fault_file import TimedFault
 from atoll.demo.chaos.faults import Targets
 from atoll.demo.chaos.kinds import SYNCER
 from atoll.demo.report import KILL, Fault
-from atoll.observe.status import Status
 from atoll.threads import new_thread
 
 PATIENCE_S = 90.0

@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from atoll.store.disk import Buffer, Disk
+from atoll.common.store.disk import Buffer, Disk
 
 DISK_FULL = "disk-full"
 CLOCK_JUMP_S = 3600.0

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from atoll.demo.chaos.orders import DiskOnOrders, announce, jump_on_orders, kind_in, order_for
-from atoll.learner.island.jobs import CutJob
+from atoll.learner.distributed.operations import CutJob
 from atoll.learner.learner import Learner
 from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile
@@ -65,5 +65,5 @@ if __name__ == "__main__":
     announce(folder, who)
     jump_on_orders(folder, who)
     lie_on_orders(folder, who)
-    with mock.patch("atoll.store.folder.Disk", partial(DiskOnOrders, folder)):
+    with mock.patch("atoll.common.store.folder.Disk", partial(DiskOnOrders, folder)):
         runpy.run_module("atoll", run_name="__main__")

@@ -16,7 +16,9 @@ from atoll.demo.trainer.data import Windows, load_sources
 from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import TrainSettings
 from atoll.demo.trainer.step import build_optimizer, learning_rate_at, set_learning_rate, train_step
-from atoll.learner import Learner, SiteOptions, join
+from atoll.learner.join import join
+from atoll.learner.learner import Learner
+from atoll.learner.site_options import SiteOptions
 
 log = logging.getLogger("atoll.learner")
 

@@ -16,8 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from atoll.common.protocol.model_files import ModelFiles
 from atoll.demo.trainer.settings import ModelSettings
-from atoll.protocol.model_files import ModelFiles
 
 _EMBEDDING_STD = 0.02
 ROPE_THETA = 10_000.0

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from atoll.core.dealing import Hand, Heard, Slicer
 from atoll.core.job import LEAST_ROWS, Data, Job, RunRules, assign
-from atoll.core.marks import divided, division_of
+from atoll.core.placeholders import divided, division_of
 from atoll.core.plans import Plan
 from atoll.core.received import Received
+from atoll.core.workload.dealing import Hand, Heard, Slicer
 from atoll.simulator.training.site import SimulatedSite
 from atoll.simulator.training.task import Loop, Task
 from atoll.syncer.settings import SyncerSettings

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from atoll.common.store.log.chain import tile_digest, version_digest
 from atoll.core.effects import Merge
 from atoll.core.ids import USUAL, Coding
 from atoll.core.settings import SettingsError
-from atoll.store.log.chain import tile_digest, version_digest
 from atoll.tensors import kernels
 from atoll.tensors.codecs import Payload, decode
 from atoll.tensors.layout import Layout

@@ -24,8 +24,8 @@ from weakref import WeakSet
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from atoll.common.protocol.constants import LANE
 from atoll.core.backoff import next_pause_s
-from atoll.protocol.constants import LANE
 from atoll.threads import log_crash, start_task
 from atoll.throttle import Throttle
 

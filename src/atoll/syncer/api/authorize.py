@@ -14,11 +14,11 @@ from typing import cast
 
 from aiohttp import web
 
-from atoll.protocol import AccessError
-from atoll.protocol.addresses import is_loopback, parse_address
-from atoll.protocol.constants import HISTORY, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER
-from atoll.protocol.passes import ANYBODY, Pass, Role, Secret, issue
-from atoll.store import StoreError
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.addresses import is_loopback, parse_address
+from atoll.common.protocol.constants import HISTORY, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER
+from atoll.common.protocol.passes import ANYBODY, Pass, Role, Secret, issue
+from atoll.common.store import StoreError
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import Allowance
 from atoll.syncer.api.accept import HEAD_BYTES, Connections, MeteredHandler

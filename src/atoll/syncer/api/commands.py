@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.protocol import WireError
-from atoll.protocol.constants import CONTROL, check_protocol, is_order
-from atoll.protocol.passes import Pass, Role, Secret, presented
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import CONTROL, check_protocol, is_order
+from atoll.common.protocol.passes import Pass, Role, Secret, presented
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S, Allowance, Caller
 from atoll.syncer.context import Context

@@ -18,9 +18,9 @@ from contextlib import suppress
 
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from atoll.protocol import WireError
-from atoll.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
-from atoll.protocol.passes import Pass
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
+from atoll.common.protocol.passes import Pass
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, TimeAccount
 from atoll.syncer.api.accept import HEAD_BYTES

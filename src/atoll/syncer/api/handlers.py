@@ -17,17 +17,12 @@ import msgspec
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from atoll.core import effects as fx
-from atoll.core import events as ev
-from atoll.core.ids import is_name
-from atoll.core.reasons import Reason
-from atoll.core.syncer.causes import ANOTHER_MODEL
-from atoll.observe.metrics import StatusCollector
-from atoll.observe.page import document as page_document
-from atoll.observe.page.history import History
-from atoll.observe.status import Status
-from atoll.protocol import WireError
-from atoll.protocol.constants import (
+from atoll.common.observe.dashboard import document as page_document
+from atoll.common.observe.dashboard.history import History
+from atoll.common.observe.metrics import StatusCollector
+from atoll.common.observe.status import Status
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import (
     DONE,
     EVALUATION,
     FINAL_LOSS,
@@ -43,10 +38,15 @@ from atoll.protocol.constants import (
     STATUS,
     STOP,
 )
-from atoll.protocol.limits import LARGEST
-from atoll.protocol.model_files import MODEL_FILES_BYTES
-from atoll.protocol.passes import ANYBODY, Role, Secret, checksum_key
-from atoll.store import StoreError
+from atoll.common.protocol.limits import LARGEST
+from atoll.common.protocol.model_files import MODEL_FILES_BYTES
+from atoll.common.protocol.passes import ANYBODY, Role, Secret, checksum_key
+from atoll.common.store import StoreError
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.ids import is_name
+from atoll.core.reasons import Reason
+from atoll.core.syncer.causes import ANOTHER_MODEL
 from atoll.syncer import Refusal
 from atoll.syncer.api.authorize import HEALTH, PAGE
 from atoll.syncer.api.commands import Call, Command, Result

@@ -26,11 +26,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 
-from atoll.core.syncer.state import LOST_LINK
-from atoll.deleting import delete_stored
-from atoll.protocol import WireError
-from atoll.protocol.constants import CONTROL, ROOT, UPLOADS, is_order
-from atoll.protocol.letters import (
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import CONTROL, ROOT, UPLOADS, is_order
+from atoll.common.protocol.letters import (
     ALIVE_S,
     IN,
     LONGEST_BYTES,
@@ -47,9 +45,11 @@ from atoll.protocol.letters import (
     postbox_in,
     seal,
 )
-from atoll.protocol.passes import Pass, Secret, claimed
-from atoll.store import StoreError
-from atoll.store.listing import PAGE, by_folder
+from atoll.common.protocol.passes import Pass, Secret, claimed
+from atoll.common.store import StoreError
+from atoll.common.store.listing import PAGE, by_folder
+from atoll.core.method.state import LOST_LINK
+from atoll.deleting import delete_stored
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import COSTLY_S, TimeAccount
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, price_of

@@ -10,14 +10,14 @@ import time
 from concurrent.futures import Future
 from fnmatch import fnmatchcase
 
+from atoll.common.protocol.frames import decode, encode
+from atoll.common.protocol.passes import ANYBODY, Pass
+from atoll.common.store.log.entries import Revoked
 from atoll.core import events as ev
 from atoll.core.messages import Standing
+from atoll.core.method.news import refusal_for
+from atoll.core.method.roster import AWAY
 from atoll.core.reasons import Reason
-from atoll.core.syncer.news import refusal_for
-from atoll.core.syncer.roster import AWAY
-from atoll.protocol.frames import decode, encode
-from atoll.protocol.passes import ANYBODY, Pass
-from atoll.store.log.entries import Revoked
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, TimeAccount
 from atoll.syncer.driver import SyncerDriver

@@ -22,15 +22,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from atoll.core import effects as fx
-from atoll.core import events as ev
-from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.reasons import LIFE_OVER, Reason
-from atoll.core.syncer.roster import Member
-from atoll.core.syncer.weights import MISCOUNTED
-from atoll.merger import MergerFailed, MergerLost
-from atoll.merger.orders import Checked, Denied, Permit, Receive, SendFile, SendFolded, TileRequest
-from atoll.protocol.constants import (
+from atoll.common.protocol.constants import (
     COMMIT,
     FRAGMENT,
     INITIAL,
@@ -42,15 +34,31 @@ from atoll.protocol.constants import (
     Committed,
     upload_name,
 )
-from atoll.protocol.letters import folder_of
-from atoll.protocol.limits import check_limits
-from atoll.protocol.passes import Pass, Role, Secret
-from atoll.store.log.chain import ALL, FOLDED, ROUNDED, Chain, Stored
+from atoll.common.protocol.letters import folder_of
+from atoll.common.protocol.limits import check_limits
+from atoll.common.protocol.passes import Pass, Role, Secret
+from atoll.common.store.log.chain import ALL, FOLDED, ROUNDED, Chain, Stored
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.ids import PseudoGradient, PseudoGradientId
+from atoll.core.method.roster import Member
+from atoll.core.method.weights import MISCOUNTED
+from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.syncer import Refusal, starting
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, pass_in
 from atoll.syncer.api.reception import Reception
+from atoll.syncer.merger import MergerFailed, MergerLost
+from atoll.syncer.merger.orders import (
+    Checked,
+    Denied,
+    Permit,
+    Receive,
+    SendFile,
+    SendFolded,
+    TileRequest,
+)
 from atoll.syncer.uploads import MERGED, Reserved
 from atoll.tensors.settings import Codec, codec_of, uplink_codecs
 from atoll.tensors.tiles import Tile, bytes_of, file_bytes

@@ -1,0 +1,277 @@
+"""An HTTP connection for large transfers, such as fragments.
+
+It has one socket to the syncer, and one for each lane that it has used. Calls are blocking, and
+only one thread may use a connection. Bodies are sent from the caller's memory, without a copy. A
+failure raises LinkBrokenError, and the next request reconnects. If the syncer refuses a request,
+RefusedError carries the reason.
+
+`RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
+fill the queue in front of a slow link and delay heartbeats.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from atoll.common.links import GivenUpError, LinkBrokenError, RefusedError, describe_failure
+from atoll.common.links.endpoint import Endpoint, lane_context
+from atoll.common.links.forks import keep_from_children
+from atoll.common.links.proxy import open_socket
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.constants import LAYOUT_BYTES
+
+SLICE_BYTES = 1 << 20
+SEND_BYTES = 1 << 16
+"""The most bytes to pass to TLS in one call, which has to finish within the socket's timeout."""
+UNSENT_BYTES = 1 << 17
+"""The most unsent bytes that the kernel may queue. The timeout for the answer starts when the
+kernel accepts the last byte. With a longer queue, it could expire while a slow link is still
+sending.
+"""
+REFUSAL_BYTES = 1 << 14
+_BROKEN = (OSError, http.client.HTTPException)
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """One request. `body` is sent without a copy."""
+
+    method: str
+    path: str
+    body: memoryview | bytes = b""
+    lane: int | None = None
+    """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
+    max_bytes: int = LAYOUT_BYTES
+    """The largest answer to read."""
+    allocate: Callable[[int], memoryview] | None = None
+    """Returns a buffer of this many bytes. A file is read into it, and `ask` returns no bytes."""
+
+
+class _Opened(NamedTuple):
+    client: http.client.HTTPConnection
+    sock: socket.socket
+    """The client's socket. The client itself may forget it before the answer is read."""
+    place: int
+    """The address, as an index into `Endpoint.addresses`."""
+
+
+class BulkConnection:
+    """Connects on a lane's first request, and reconnects on the next one after a failure."""
+
+    def __init__(self, endpoint: Endpoint, limit: RateLimit):
+        self.endpoint = endpoint
+        self._limit = limit
+        self._by_lane: dict[int | None, _Opened] = {}
+        self.sock: socket.socket | None = None
+        """The socket that was used last."""
+        self.is_fetching = False
+        self._aborted = False
+
+    def ask(self, request: Request) -> bytes:
+        """Send a request, and return the body of its answer.
+
+        If a request fails on a reused connection, retry it once on a new one, because the syncer
+        may have closed the old one in the meantime.
+        """
+        opened = self._by_lane.get(request.lane)
+        if opened is not None and opened.place == self.endpoint.where.place:
+            with suppress(LinkBrokenError):
+                return self._ask(request)
+        self._close(request.lane)
+        return self._ask(request)
+
+    def close(self) -> None:
+        """Close the connection. The next request opens a new one."""
+        for lane in list(self._by_lane):
+            self._close(lane)
+
+    def abort(self) -> None:
+        """Interrupt the current request and refuse all later ones. Called from another thread."""
+        self._aborted = True
+        self.reconnect()
+
+    def reconnect(self) -> None:
+        """Interrupt the current request, so that it is resent on a new connection. Another thread
+        calls this after the control connection has reconnected. The old connection may be
+        half-open, and would take `stall_s` to fail.
+        """
+        for opened in list(self._by_lane.values()):
+            break_off(opened.sock)
+
+    def _close(self, lane: int | None) -> None:
+        if lane in self._by_lane:
+            self._by_lane.pop(lane).client.close()
+
+    def _ask(self, request: Request) -> bytes:
+        if self._aborted:
+            raise GivenUpError("this site has left")
+        opened = self._by_lane.get(request.lane) or self._open(request.lane)
+        self.sock = opened.sock
+        self.is_fetching = request.method == "GET"
+        try:
+            broke = self._send(opened.client, request)
+            response = opened.client.getresponse()
+            body = _read(response, request)
+        except _BROKEN as error:
+            self._close(request.lane)
+            self.endpoint.where.failed(opened.place, len(self.endpoint.addresses))
+            raise LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}") from error
+        finally:
+            self.is_fetching = False
+        if broke or response.will_close or not response.isclosed():
+            self._close(request.lane)
+        if response.status >= 300:
+            raise refusal_in(response.status, body)
+        return body
+
+    def _send(self, connection: http.client.HTTPConnection, request: Request) -> bool:
+        """Send a request. Returns True if the connection broke while sending the body. The syncer
+        may have refused it early, so the caller should still try to read an answer.
+        """
+        body = memoryview(request.body)
+        connection.putrequest(request.method, request.path, skip_accept_encoding=True)
+        for name, value in self.endpoint.headers().items():
+            connection.putheader(name, value)
+        if body.nbytes or request.method != "GET":
+            connection.putheader("Content-Length", str(body.nbytes))
+        connection.endheaders()
+        slice_bytes = self._limit.slice_bytes(SLICE_BYTES)
+        try:
+            for start in range(0, body.nbytes, slice_bytes):
+                part = body[start : start + slice_bytes]
+                self._limit.take(part.nbytes)
+                _send_all(connection.sock, part)
+        except (BrokenPipeError, ConnectionResetError):
+            return True
+        return False
+
+    def _open(self, lane: int | None) -> _Opened:
+        addresses, where = self.endpoint.addresses, self.endpoint.where
+        first = where.place
+        trouble = ""
+        num_wrong_servers = 0
+        for turn in range(len(addresses)):
+            place = (first + turn) % len(addresses)
+            try:
+                connection = _connection(self.endpoint, addresses[place], lane)
+            except _BROKEN as error:
+                trouble = f"{addresses[place]}: {describe_failure(error)}"
+                if isinstance(error, ssl.SSLCertVerificationError):
+                    num_wrong_servers += 1
+                continue
+            keep_from_children(connection.sock)
+            connection.sock.settimeout(self.endpoint.stall_s)
+            ask_for_bbr(connection.sock)
+            set_tcp_option(connection.sock, "TCP_NOTSENT_LOWAT", UNSENT_BYTES)
+            self._by_lane[lane] = _Opened(connection, connection.sock, place)
+            where.bulk_made(place)
+            if where.place == place:
+                return self._by_lane[lane]
+            self._close(lane)  # the control connection is at another address, so this is a standby
+            trouble = f"{addresses[place]}: the syncer is now at {addresses[where.place]}"
+        # The syncer may still come back, unless another server has each of its addresses.
+        raise LinkBrokenError(trouble, retryable=num_wrong_servers < len(addresses))
+
+
+def _connection(
+    endpoint: Endpoint, address: Address, lane: int | None
+) -> http.client.HTTPConnection:
+    sock = open_socket(address, endpoint.connect_s)
+    if endpoint.tls is not None:
+        tls = endpoint.tls if lane is None else lane_context(endpoint.ca_pem, lane)
+        sock = tls.wrap_socket(sock, server_hostname=address.host)  # closes it on an error
+    connection = http.client.HTTPConnection(address.host, address.port)
+    connection.sock = sock
+    connection.auto_open = False  # or it would reconnect by itself, without TLS
+    return connection
+
+
+def break_off(sock: socket.socket) -> None:
+    """Shut down a connection that another thread is using, with or without TLS."""
+    with suppress(OSError):
+        # Not `sock.shutdown`: with TLS, that first drops state that the other thread needs.
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+
+def set_tcp_option(sock: socket.socket, name: str, value: int | bytes) -> None:
+    """Set an option that we can do without: the system may not have it, or may not allow it."""
+    if hasattr(socket, name):
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def ask_for_bbr(sock: socket.socket) -> None:
+    """Use BBR if the kernel has it: it doesn't slow down after every lost packet."""
+    set_tcp_option(sock, "TCP_CONGESTION", b"bbr")
+
+
+def _send_all(sock: socket.socket, part: memoryview) -> None:
+    """Like `sendall`, but the timeout restarts whenever some bytes are sent."""
+    most = SEND_BYTES if isinstance(sock, ssl.SSLSocket) else part.nbytes
+    sent = 0
+    while sent < part.nbytes:
+        sent += sock.send(part[sent : sent + most])
+
+
+def _read(response: http.client.HTTPResponse, request: Request) -> bytes:
+    max_bytes = max(request.max_bytes, REFUSAL_BYTES)
+    if (response.length or 0) > max_bytes:
+        raise http.client.HTTPException(f"the answer is too large: {response.length} bytes")
+    if request.allocate is not None and response.status == 200 and response.length:
+        body = b""
+        num_read = response.readinto(request.allocate(response.length))
+    else:
+        body = response.read(max_bytes)
+        num_read = len(body)
+    if response.length:  # it counts down as the body is read
+        raise http.client.HTTPException(f"the answer broke off after {num_read} bytes")
+    return body
+
+
+def refusal_in(status: int, body: bytes) -> RefusedError:
+    """Turn an error response into a RefusedError that carries the syncer's reason."""
+    code, sentence = "", ""
+    with suppress(ValueError, AttributeError):
+        plain = json.loads(body or b"{}")
+        code, sentence = str(plain.get("code", "")), str(plain.get("sentence", ""))
+    reason = http.client.responses.get(status, "refused")
+    return RefusedError(status, code, sentence or f"the syncer answered: {reason}")
+
+
+BURST_S = 0.05
+"""Under a rate limit, each burst carries this many seconds' worth of data."""
+
+
+class RateLimit:
+    """Limits the combined send rate of all threads. `max_mbit_s` = 0: no limit."""
+
+    def __init__(self, max_mbit_s: float = 0.0):
+        self.bytes_per_s = max_mbit_s * 1e6 / 8
+        self._free_at_s = time.monotonic()
+        self._lock = threading.Lock()
+
+    def slice_bytes(self, most: int) -> int:
+        """How many bytes to send at once: at most `most`, and fewer with a low limit."""
+        if self.bytes_per_s <= 0:
+            return most
+        return max(4096, min(most, int(self.bytes_per_s * BURST_S)))
+
+    def take(self, num_bytes: int) -> None:
+        """Wait until this many bytes may be sent."""
+        if self.bytes_per_s <= 0:
+            return
+        with self._lock:
+            now_s = time.monotonic()
+            start_s = max(self._free_at_s, now_s - BURST_S)
+            self._free_at_s = start_s + num_bytes / self.bytes_per_s
+        if start_s > now_s:
+            time.sleep(start_s - now_s)

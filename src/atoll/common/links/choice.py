@@ -1,0 +1,19 @@
+"""Chooses the transport that a run's invite asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.over_network import NetworkTransport
+from atoll.common.links.over_store import StoreTransport
+from atoll.common.links.transport import Transport
+
+
+def transport_for(
+    endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None, max_up_mbit_s: float = 0.0
+) -> Transport:
+    """The transport for this endpoint. See `Transport` for the arguments."""
+    if endpoint.store:
+        return StoreTransport(endpoint, tell, max_up_mbit_s)
+    return NetworkTransport(endpoint, tell, max_up_mbit_s)

@@ -1,0 +1,198 @@
+"""The control connection: a WebSocket with two threads.
+
+One thread connects and receives, and the other sends, so the driver never blocks on a stalled
+syncer. Each frame carries the learner's whole state and supersedes the earlier ones. That is why
+only the newest frame is sent, and why frames can be dropped while there is no connection.
+
+The link reconnects only when the core asks it to. Attempts back off exponentially, with jitter so
+that learners don't all reconnect at once. If there are several addresses, they are tried
+in turn, with a longer pause after each full cycle.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+
+from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.sync.client import ClientConnection, connect
+
+from atoll.common.links import describe_failure
+from atoll.common.links.bulk_connection import ask_for_bbr, break_off, refusal_in, set_tcp_option
+from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.forks import keep_from_children
+from atoll.common.links.proxy import open_socket
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
+from atoll.core import events as ev
+from atoll.core.backoff import next_pause_s
+from atoll.core.syncer.causes import SMALL_MTU
+from atoll.threads import new_thread
+
+FIRST_PAUSE_S = 0.2
+LONGEST_PAUSE_S = 5.0
+HOP_S = 0.02
+"""Pause before trying the next address."""
+PING_S = 10.0
+"""If a ping isn't answered for this long, the connection is closed. This timeout is divided by the
+number of addresses, because a standby may have taken over at another address."""
+MIN_GAP_S = 0.005
+"""Minimum time between two frames, so that very short steps don't flood the syncer."""
+MUTE = (
+    "it accepts connections, but then nothing arrives. Either the syncer is frozen, or large "
+    f"packets are being dropped, usually by {SMALL_MTU}"
+)
+
+_websocket_log = logging.getLogger("atoll.learner.websocket")
+_websocket_log.setLevel(logging.CRITICAL)
+"""We log lost connections ourselves. At DEBUG, websockets would log our token with the headers."""
+
+
+class ControlLink:
+    """Implements `transport.Control` over the network. That class lists what `tell` receives."""
+
+    def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
+        self.endpoint = endpoint
+        self._tell = tell
+        self._connect_wanted = threading.Event()
+        self._closing = threading.Event()
+        self._newest: deque[str] = deque(maxlen=1)
+        self._has_frame = threading.Event()
+        self._connection: ClientConnection | None = None
+        self._unanswered_s = math.inf
+        """When the connection was made, as long as no frame has arrived on it."""
+        self._threads: list[threading.Thread] = []
+
+    # ------------------------------------------------------------ called by the driver
+
+    def connect(self) -> None:
+        """Connect, unless connected or connecting."""
+        self._connect_wanted.set()
+        if not self._threads:
+            for task in (self._receive, self._send):
+                thread = new_thread("control", task, on_crash=self._tell)
+                self._threads.append(thread)
+                thread.start()
+
+    def send(self, frame: str) -> None:
+        """Send a frame soon. It replaces an earlier one that is still waiting."""
+        self._newest.append(frame)
+        self._has_frame.set()
+
+    def close(self, limit_s: float) -> None:
+        """Send any pending frame and disconnect. Each thread gets `limit_s` to exit."""
+        self._closing.set()
+        self._connect_wanted.set()
+        self._has_frame.set()
+        for thread in reversed(self._threads):
+            thread.join(limit_s)
+        connection = self._connection
+        if connection is not None:
+            _drop(connection)  # wakes any thread still using it
+
+    # ------------------------------------------------------------ the link's own threads
+
+    def _receive(self) -> None:
+        where, addresses = self.endpoint.where, self.endpoint.addresses
+        pause_s, num_failed = 0.0, 0
+        while True:
+            self._connect_wanted.wait()
+            is_new_round = num_failed % len(addresses) == 0
+            wait_s = pause_s if is_new_round else HOP_S
+            if self._closing.wait(wait_s * random.uniform(0.5, 1.5)):
+                return
+            self._connect_wanted.clear()
+            if is_new_round:
+                pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
+            num_failed += 1  # until this attempt succeeds
+            place = where.place
+            self._unanswered_s = math.inf
+            try:
+                with self._open(addresses[place]) as connection:
+                    pause_s, num_failed = FIRST_PAUSE_S, 0
+                    where.control_made(place)
+                    self._serve(connection)
+            except (OSError, WebSocketException, EOFError) as error:
+                if isinstance(error, InvalidStatus) and error.response.status_code == 403:
+                    self._tell(refusal_in(403, bytes(error.response.body or b"")))
+                    continue
+                where.control_lost(place, len(addresses))
+                why = _reason(error)
+                is_mute = time.monotonic() > self._unanswered_s + PING_S / len(addresses)
+                if is_mute or (isinstance(error, TimeoutError) and "handshake" in why):
+                    why = MUTE
+                self._tell(ev.LinkDown(f"{addresses[place]}: {why}"))
+
+    def _serve(self, connection: ClientConnection) -> None:
+        """Pass incoming frames to `tell` until the connection is lost."""
+        keep_from_children(connection.socket)
+        ask_for_bbr(connection.socket)
+        # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings
+        # alone aren't enough: a ping stuck behind unsent data never starts its timeout. And the
+        # kernel would keep backing off between retransmissions, long after the link is back.
+        set_tcp_option(connection.socket, "TCP_USER_TIMEOUT", int(1500 * PING_S))
+        self._connection, self._unanswered_s = connection, time.monotonic()
+        try:
+            self._tell(ev.LinkUp())
+            while True:
+                self._tell(connection.recv())
+                self._unanswered_s = math.inf
+        finally:
+            self._connection = None
+            _drop(connection)
+
+    def _open(self, address: Address) -> AbstractContextManager[ClientConnection]:
+        scheme = "ws" if self.endpoint.tls is None else "wss"
+        ping_s = PING_S / len(self.endpoint.addresses)
+        sock = open_socket(address, self.endpoint.connect_s)
+        sock.settimeout(None)  # websockets has its own timers
+        return connect(
+            f"{scheme}://{address}{self.endpoint.path(CONTROL)}",
+            ssl=self.endpoint.tls,
+            additional_headers=self.endpoint.headers(),
+            sock=sock,
+            compression="deflate",
+            open_timeout=self.endpoint.connect_s,
+            ping_interval=ping_s / 2,
+            ping_timeout=ping_s,
+            close_timeout=1.0,
+            max_size=SYNCER_FRAME_BYTES,
+            logger=_websocket_log,
+        )
+
+    def _send(self) -> None:
+        is_last = False
+        while not is_last:
+            self._has_frame.wait()
+            self._has_frame.clear()
+            is_last = self._closing.is_set()
+            connection = self._connection
+            with suppress(IndexError, ConnectionClosed, OSError):  # no frame, or no connection
+                frame = self._newest.pop()
+                if connection is not None:
+                    connection.send(frame)
+            self._closing.wait(MIN_GAP_S)
+        if connection is not None:
+            with suppress(WebSocketException, OSError):
+                connection.close()
+
+
+def _drop(connection: ClientConnection) -> None:
+    break_off(connection.socket)
+    with suppress(OSError):
+        connection.socket.close()
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, InvalidStatus):
+        body = (error.response.body or b"").decode(errors="replace")[:500]
+        return f"refused with {error.response.status_code} {body}".strip()
+    if isinstance(error, ConnectionClosed):
+        return (error.rcvd and error.rcvd.reason) or "the connection was lost"
+    return describe_failure(error)

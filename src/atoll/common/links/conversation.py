@@ -1,0 +1,268 @@
+"""A process's end of the mailbox: sends its commands and control messages as letters.
+
+One thread writes letters, and another polls for replies (see `common/protocol/letters.py`). Callers
+only change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
+guards that state. While the process waits for nothing, neither thread touches the store.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from atoll.common.links import GivenUpError, LinkBrokenError, LinkError
+from atoll.common.links.bulk_connection import Request, refusal_in
+from atoll.common.links.endpoint import Endpoint
+from atoll.common.protocol.constants import is_order
+from atoll.common.protocol.letters import (
+    ALIVE_S,
+    LONGEST_BYTES,
+    MAX_OPEN,
+    Answered,
+    Asked,
+    Letter,
+    Postbox,
+    Reply,
+    folder_of,
+    open_letter,
+    seal,
+)
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import OtherRun
+from atoll.common.store.log.identity import check_run
+from atoll.common.store.places import store_at
+from atoll.core import events as ev
+from atoll.threads import new_thread
+
+GAP_S = 1.0
+"""How long to delay a letter that only carries a new frame. Buckets charge for every write."""
+REPEAT_S = 2 * ALIVE_S
+"""After this long without a reply, write again: the syncer that read the letter may have died."""
+SILENT_S = 4 * ALIVE_S
+"""After this long, assume that there is no syncer."""
+
+
+class Conversation:
+    """Sends commands and implements `transport.Control` for a store. Threads start on first use."""
+
+    def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
+        self.endpoint = endpoint
+        self.place = Postbox(folder_of(endpoint.pass_), endpoint.learner, secrets.token_hex(8))
+        self._changed = threading.Condition()
+        self._tell = tell
+        self._numbers = itertools.count(1)
+        self._asked: dict[int, tuple[Asked, Future[Answered]]] = {}
+        """The open commands, by number. Every letter repeats them."""
+        self._frame = ""
+        self._heard = 0
+        """The number of the last reply that was read."""
+        self._wants_news = False
+        """Whether `connect` has been called since the link was last down."""
+        self._is_up = False
+        """Whether a syncer has replied since then."""
+        self._is_closing = False
+        self._write_at_s = math.inf
+        """When the next letter is due."""
+        self._silent_since_s = math.inf
+        """When the last reply came, or the first letter was written. Infinite until then."""
+        self._store: Blobs | None = None
+        self._threads: list[threading.Thread] = []
+        self._crash: Exception | None = None
+        """What has ended one of the threads. No command can be answered after that."""
+
+    def store(self) -> Blobs:
+        """The store. It is opened on first use, because a bucket client starts threads that
+        wouldn't survive a fork.
+        """
+        with self._changed:
+            if self._store is None:
+                self._store = store_at(self.endpoint.store)
+            return self._store
+
+    def ask(self, request: Request, limit_s: float | None = None) -> bytes:
+        """Send a command and wait for the body of its answer.
+
+        Raises RefusedError, or LinkBrokenError if no syncer answers (within `limit_s`, if given).
+        """
+        if len(request.body) > LONGEST_BYTES - (1 << 16):
+            raise LinkError(
+                f"{request.path} has {len(request.body)} bytes, but a run in a store takes only "
+                f"{LONGEST_BYTES}: use a run with a server",
+                retryable=False,
+            )
+        answered: Future[Answered] = Future()
+        with self._changed:
+            if self._is_closing:
+                raise GivenUpError("this site has left")
+            if self._crash is not None:
+                raise self._crash
+            asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
+            self._asked[asked.number] = (asked, answered)
+            self._write_within(0.0)
+        try:
+            answer = answered.result(limit_s)
+        except TimeoutError:
+            with self._changed:
+                self._asked.pop(asked.number, None)
+            raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
+        if answer.status >= 300:
+            raise refusal_in(answer.status, answer.body)
+        return answer.body
+
+    def connect(self) -> None:
+        """Find out whether a syncer is there. Until it replies, no frames are written."""
+        with self._changed:
+            if not self._wants_news:
+                self._wants_news = True
+                self._write_within(0.0)
+
+    def send(self, frame: str) -> None:
+        """Send a frame. It replaces one that is still waiting."""
+        with self._changed:
+            if self._is_up:
+                self._write_within(GAP_S if self._frame else 0.0)
+                self._frame = frame
+
+    def close(self, limit_s: float) -> None:
+        """Write the last letter, and wait up to `limit_s` for the threads to end."""
+        with self._changed:
+            self._is_closing = True
+            self._changed.notify_all()
+        until_s = time.monotonic() + limit_s
+        for thread in self._threads:
+            thread.join(max(0.0, until_s - time.monotonic()))
+        self._fail(LinkBrokenError("this site has left"))
+
+    def _write_within(self, delay_s: float) -> None:
+        self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)
+        if not self._threads:
+            for task in (self._write, self._read):
+                thread = new_thread("letters", task, on_crash=self._crashed)
+                self._threads.append(thread)
+                thread.start()
+        self._changed.notify_all()
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self._wants_news or bool(self._asked)
+
+    def _crashed(self, error: Exception) -> None:
+        with self._changed:
+            self._crash = error
+            self._tell(error)
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """The syncer can't be reached: fail all open commands, and stop waiting for news."""
+        with self._changed:
+            asked, self._asked = self._asked, {}
+            self._silent_since_s = math.inf
+            for _, answered in asked.values():
+                answered.set_exception(error)
+            self._hang_up(str(error))
+
+    def _hang_up(self, why: str) -> None:
+        if self._wants_news and not self._is_closing:
+            self._wants_news, self._is_up, self._frame = False, False, ""
+            self._tell(ev.LinkDown(why))
+
+    def _store_failed(self, error: StoreError) -> None:
+        self._fail(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
+        with self._changed:  # callers try again at once
+            self._changed.wait_for(lambda: self._is_closing, GAP_S)
+
+    # ------------------------------------------------------------ writing
+
+    def _write(self) -> None:
+        is_checked = False
+        for number in itertools.count(1):
+            letter, name = self._next_letter(), self.place.letter(number)
+            try:
+                if not is_checked:  # another run's syncer couldn't even tell us what is wrong
+                    check_run(self.store(), self.endpoint.run_id)
+                    is_checked = True
+                self.store().create(name, seal(self.endpoint.pass_, name, letter))
+            except StoreError as error:
+                self._store_failed(error)
+            if letter.is_last:
+                return
+            with self._changed:
+                if self._is_waiting:  # only from now on, since a large letter takes a while
+                    self._silent_since_s = min(self._silent_since_s, time.monotonic())
+
+    def _next_letter(self) -> Letter:
+        with self._changed:
+            wrote_s = time.monotonic()
+            while not self._is_closing:
+                repeat_s = max(wrote_s, self._silent_since_s) + REPEAT_S
+                due_s = min(self._write_at_s, repeat_s if self._is_waiting else math.inf)
+                if due_s <= time.monotonic():
+                    break
+                self._changed.wait(min(REPEAT_S, due_s - time.monotonic()))
+            else:
+                return Letter(self._heard, self._frame, is_last=True)
+            self._write_at_s = math.inf
+            asked = [command for command, _ in self._asked.values()]
+            return Letter(self._heard, self._frame, tuple(asked[:MAX_OPEN]))
+
+    # ------------------------------------------------------------ reading
+
+    def _read(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._is_waiting or self._is_closing)
+                if self._is_closing:
+                    return
+            name = self.place.reply(self._heard + 1)
+            try:
+                body = self.store().get(name)
+            except StoreError as error:
+                self._store_failed(error)
+                continue
+            if body is not None:
+                self._take(open_letter(self.endpoint.pass_, name, body, Reply))
+            elif time.monotonic() > self._silent_since_s + SILENT_S:
+                why = f"no syncer has replied for {SILENT_S:g} s (is `atoll syncer` running?)"
+                self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
+            else:
+                time.sleep(self.store().poll_s)
+
+    def _take(self, reply: Reply | None) -> None:
+        """Handle a reply. None stands for an invalid one, which is skipped."""
+        with self._changed:
+            self._heard += 1
+            if reply is None:
+                return
+            if reply.answered and len(self._asked) > MAX_OPEN:
+                self._write_within(0.0)
+            for answer in reply.answered:
+                with suppress(KeyError):  # its caller has given up
+                    _, answered = self._asked.pop(answer.number)
+                    answered.set_result(answer)
+            for asked, answered in self._asked.values():
+                # Only once: with the ticket of the next syncer, the order could run again.
+                if is_order(asked.path) and not asked.ticket:
+                    self._asked[asked.number] = (replace(asked, ticket=reply.ticket), answered)
+                    self._write_within(0.0)
+            self._silent_since_s = time.monotonic() if self._is_waiting else math.inf
+            if not self._wants_news:
+                return
+            if not self._is_up:
+                self._is_up = True
+                self._tell(ev.LinkUp())
+            if reply.frame:
+                self._tell(reply.frame)
+            if reply.refused is not None:
+                error = refusal_in(reply.refused.status, reply.refused.body)
+                if error.status == 403:
+                    self._tell(error)
+                self._hang_up(f"{self.endpoint}: {error}")

@@ -1,0 +1,134 @@
+"""Everything needed to connect to a syncer: its addresses, and our credentials.
+
+An invite may list several addresses, for the syncer and its standbys. Only one of them is active at
+a time. All of a learner's connections go to the same address: the last one that worked.
+"""
+
+from __future__ import annotations
+
+import logging
+import ssl
+import threading
+import time
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from urllib.parse import quote
+
+from atoll.common.links import LinkBrokenError
+from atoll.common.protocol.constants import LANE, LEARNER_HEADER, PROTOCOL, PROTOCOL_HEADER, ROOT
+from atoll.common.protocol.invite import INVITE, Invite, invite_in, read_invite
+from atoll.common.protocol.tls import client_context
+from atoll.common.store import StoreError
+from atoll.common.store.places import address_of, is_bucket, store_at
+
+log = logging.getLogger("atoll.learner")
+
+CONNECT_S = 10.0
+STALL_S = 30.0
+"""A connection that hasn't sent or received a byte for this long is closed."""
+
+
+class Destination:
+    """The address that a learner's connections use, as an index into `Endpoint.addresses`.
+
+    While the control connection is up, all other connections use its address, even if a transfer to
+    that address has just failed. Thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.place = 0
+        """The address to try first."""
+        self._has_control = False
+
+    def control_made(self, place: int) -> None:
+        """The control connection is up at this address. Stay there until `control_lost`."""
+        with self._lock:
+            self.place, self._has_control = place, True
+
+    def control_lost(self, place: int, num_places: int) -> None:
+        """The control connection to this address was lost, or couldn't be made."""
+        with self._lock:
+            self._has_control = False
+        self.failed(place, num_places)
+
+    def bulk_made(self, place: int) -> None:
+        """A bulk connection to this address succeeded."""
+        with self._lock:
+            if not self._has_control:
+                self.place = place
+
+    def failed(self, place: int, num_places: int) -> None:
+        """This address failed. Try the next one first, unless there is a control connection, or
+        another thread has moved on already.
+        """
+        with self._lock:
+            if self.place == place and not self._has_control:
+                self.place = (place + 1) % num_places
+
+
+@dataclass(frozen=True, kw_only=True)
+class Endpoint(Invite):
+    """An invite in use: how this process connects to the run's syncer."""
+
+    tls: ssl.SSLContext | None
+    connect_s: float = CONNECT_S
+    stall_s: float = STALL_S
+    learner: str = ""
+    """The learner's name. Empty for other clients, such as `atoll watch`."""
+    where: Destination = field(default_factory=Destination, compare=False)
+
+    def path(self, below: str, lane: int | None = None) -> str:
+        """The full URL path for `below`, which is relative to this run."""
+        first = "" if lane is None else f"/{LANE.format(lane=lane)}"
+        return f"{first}{ROOT}/{quote(self.run, safe='')}/{below}"
+
+    def headers(self) -> dict[str, str]:
+        """The headers that every request needs."""
+        headers = {"Authorization": self.pass_.authorization, PROTOCOL_HEADER: str(PROTOCOL)}
+        if self.learner:
+            headers[LEARNER_HEADER] = self.learner
+        return headers
+
+    def __str__(self) -> str:
+        return self.store or " or ".join(str(address) for address in self.addresses)
+
+
+def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
+    """Read the invite from a file, the run's folder or its bucket. In a bucket, wait up to `wait_s`
+    for the run to start. Raises AccessError or LinkError.
+    """
+    address = address_of(place)
+    if not is_bucket(address):
+        return read_invite(Path(place))
+    try:
+        store = store_at(address)
+        body, until_s = store.get(INVITE), time.monotonic() + wait_s
+        if body is None and wait_s > 0:
+            log.warning("waiting up to %.0f s for a run to start in %s", wait_s, address)
+        while body is None and time.monotonic() < until_s:
+            time.sleep(store.poll_s)
+            body = store.get(INVITE)
+    except StoreError as error:
+        raise LinkBrokenError(str(error)) from error
+    if body is None:
+        raise LinkBrokenError(
+            f"no run has started in {address}: start its syncer, or check the name"
+        )
+    return invite_in(body, Path(place))
+
+
+def endpoint_of(invite: Invite) -> Endpoint:
+    """The endpoint that an invite describes."""
+    return Endpoint(
+        **vars(invite),
+        tls=client_context(invite.ca_pem) if invite.has_tls else None,
+        connect_s=CONNECT_S / max(1, len(invite.addresses)),  # trying all takes CONNECT_S
+    )
+
+
+@lru_cache
+def lane_context(ca_pem: str, lane: int) -> ssl.SSLContext:
+    """Like `Endpoint.tls`, for a connection that carries tiles."""
+    return client_context(ca_pem, LANE.format(lane=lane))

@@ -1,0 +1,319 @@
+"""How tiles travel: one way to upload and one to download, over the network or through a store.
+
+An upload writes its tiles as named files, and then commits. The answer lists the tiles that are
+still missing, so after an interruption it commits first. A download gets the list of a version's
+files (`Chain`), and reads them by name. A subclass only says where files and requests go.
+"""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, ClassVar, Protocol, TypeVar
+
+import msgspec
+
+from atoll.common.links import BadCopyError, GivenUpError, LinkBrokenError
+from atoll.common.links.bulk_connection import RateLimit, Request
+from atoll.common.links.endpoint import Endpoint
+from atoll.common.links.transfer_threads import Connection, TransferThreads
+from atoll.common.protocol.constants import COMMIT, INITIAL, PSEUDO_GRADIENT, Commit, Committed
+from atoll.common.store.interface import Body
+from atoll.common.store.log import TileDamaged
+from atoll.common.store.log.chain import Chain, tile_digest
+from atoll.common.store.log.values import Arrivals, CopyDiffers, Download, TileReader
+from atoll.core.ids import PseudoGradient
+from atoll.tensors import Layout
+from atoll.tensors.published import Published, Update, Version
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import Tile
+
+T = TypeVar("T")
+NEWEST = sys.maxsize
+"""As `at_least`: look for the very newest version."""
+NUM_CONNECTIONS = 6
+TRIES = 3
+"""How many attempts are made back to back. After that, the core decides when to retry."""
+
+
+@dataclass(frozen=True)
+class TileUpload:
+    """An upload: a pseudo-gradient, or version 0 of a fragment if `pseudo_gradient` is None. `file`
+    gives the bytes of the tile with that number, and may encode them only then.
+    """
+
+    layout: Layout
+    fragment: int
+    pseudo_gradient: PseudoGradient | None
+    file: Callable[[int], Body]
+    digests: dict[int, str] = field(default_factory=dict)
+    """Those that were computed so far."""
+
+    @property
+    def place(self) -> str:
+        """Its path in the run."""
+        if self.pseudo_gradient is None:
+            return INITIAL.format(fragment=self.fragment)
+        return PSEUDO_GRADIENT.format(id=self.pseudo_gradient.id, fragment=self.fragment)
+
+    def body(self, tile: int) -> Body:
+        """A tile's file."""
+        body = self.file(tile)
+        if tile not in self.digests:
+            self.digests[tile] = tile_digest(body)
+        return body
+
+    def commit(self) -> bytes:
+        """The body of its commit."""
+        tiles = range(len(self.layout.tiles[self.fragment]))
+        for tile in tiles:
+            if tile not in self.digests:
+                self.body(tile)
+        pseudo_gradient = msgspec.Raw(msgspec.json.encode(self.pseudo_gradient))
+        return msgspec.json.encode(
+            Commit(tuple(self.digests[tile] for tile in tiles), pseudo_gradient)
+        )
+
+
+class Control(Protocol):
+    """Carries control messages. Its threads report the following to `Transport.tell`.
+
+    LinkUp             connected
+    LinkDown           the connection was lost, or couldn't be made
+    a string           a frame from the syncer
+    RefusedError       the syncer doesn't accept this pass
+    another exception  one of its threads has crashed
+    """
+
+    def connect(self) -> None:
+        """Start connecting, unless already connected or connecting. Doesn't block."""
+
+    def send(self, frame: str) -> None:
+        """Send a frame soon. It replaces one that is still waiting. Doesn't block."""
+
+    def close(self, limit_s: float) -> None:
+        """Send any pending frame and disconnect."""
+
+
+@dataclass(eq=False, repr=False)
+class Transport(ABC):
+    """A transport between one process and the syncer. It opens nothing until it is used.
+
+    `tell` is called with whatever the control link receives, and with any exception that crashes a
+    transfer thread. `upload` and `download` block. They run in the calling thread, on its
+    connection `own`, and share the work with any free threads of their direction, `up` or `down`.
+    With shared threads, a large download would leave the uplink idle.
+    """
+
+    endpoint: Endpoint
+    tell: Callable[[Any], None] = lambda _: None
+    max_up_mbit_s: float = 0.0
+    num_connections: int = NUM_CONNECTIONS
+    is_served: ClassVar[bool]
+    """Whether files come from a merger, which can add up increments for us."""
+
+    def __post_init__(self) -> None:
+        self.num_received = 0
+        """Roughly how many bytes of tiles were downloaded."""
+        self.up_limit = RateLimit(self.max_up_mbit_s)
+        self.up = TransferThreads(self.num_connections, self.connect, self.tell)
+        self.down = TransferThreads(self.num_connections, self.connect, self.tell)
+
+    def stop(self, limit_s: float) -> None:
+        """Interrupt all transfers, and wait up to `limit_s` for each direction's threads."""
+        self.up.stop(limit_s)
+        self.down.stop(limit_s)
+
+    @abstractmethod
+    def connect(self) -> Connection:
+        """A connection for one thread's requests. The caller closes it."""
+
+    @abstractmethod
+    def control(self) -> Control:
+        """The control link, not connected yet. The caller closes it."""
+
+    @abstractmethod
+    def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
+        """Write one tile of the upload at `place`, unless it is there already."""
+
+    @abstractmethod
+    def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
+        """Read one of the run's files. None if it doesn't exist."""
+
+    @abstractmethod
+    def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
+        """The files of a fragment's newest version, for a reader that has version `base` (-1:
+        none). Version `at_least` was announced.
+        """
+
+    def upload(
+        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool], again: bool
+    ) -> None:
+        """Send all tiles and commit. Raises LinkBrokenError, RefusedError or GivenUpError.
+
+        If this upload was tried before (`again`), send only the tiles that haven't arrived.
+        `wanted` is called before each tile to check that the upload is still needed.
+        """
+        # After an interruption, send nothing at first: the commit's answer says what is missing.
+        to_send: Sequence[int] = () if again else range(len(upload.layout.tiles[upload.fragment]))
+        for num_retries in range(TRIES + 1):  # one more, because such a pass sends no tile
+            try:
+                self.send_tiles(own, upload, to_send, wanted)
+                to_send = self._commit(own, upload, wanted)
+                if not to_send:
+                    return
+            except LinkBrokenError:
+                if num_retries + 1 >= TRIES:
+                    raise
+                to_send = ()
+        raise LinkBrokenError("its tiles keep getting lost or damaged on their way")
+
+    def send_tiles(
+        self,
+        own: Connection,
+        upload: TileUpload,
+        numbers: Sequence[int] | None = None,
+        wanted: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Send these tiles, or all of them, without a commit."""
+        layout = upload.layout
+
+        def send(connection: Connection, tile: int) -> None:
+            _check(wanted)
+            lane = layout.tiles[upload.fragment][tile].owner(layout.num_lanes)
+            body = upload.body(tile)
+
+            def put() -> Body:
+                self.put(connection, upload.place, tile, body, lane)
+                return body
+
+            self.up.measure(put, counts=_shows_speed(layout.tiles[upload.fragment], tile))
+
+        self.up.carry(own, in_lane_order(layout, upload.fragment, numbers), send)
+
+    def _commit(
+        self, own: Connection, upload: TileUpload, wanted: Callable[[], bool]
+    ) -> Sequence[int]:
+        """Commit, and return the tiles that are missing."""
+        path = self.endpoint.path(f"{upload.place}/{COMMIT}")
+        request = Request("POST", path, upload.commit())
+        while True:
+            _check(wanted)
+            answer = decoded(own.ask(request), Committed)
+            if not answer.is_reading:
+                return [tile for tile in answer.missing if tile in upload.digests]
+            self.up.note_progress()
+
+    def download(
+        self,
+        own: Connection,
+        layout: Layout,
+        fragment: int,
+        base: Published | None,
+        at_least: int = 0,
+    ) -> Published:
+        """Like `fetch`, for a reader that keeps the whole fragment."""
+        update = self.fetch(own, layout, fragment, base, at_least)
+        if base is not None and base.version == update.version:
+            return base
+        found = Published.after(update, layout.tiles[fragment], base)
+        if update.checksum not in (None, found.checksums[found.version]):
+            raise BadCopyError(f"version {found.version} has the wrong checksum")
+        return found
+
+    def fetch(
+        self,
+        own: Connection,
+        layout: Layout,
+        fragment: int,
+        base: Version | None,
+        at_least: int = 0,
+        own_files: Callable[[], Sequence[TileFile]] | None = None,
+        kept: Arrivals | None = None,
+    ) -> Update:
+        """Fetch the newest version. `base` is the one that we have; for `own_files` and `kept`, see
+        `Download`. Raises LinkBrokenError, RefusedError or BadCopyError.
+        """
+        tiles = layout.tiles[fragment]
+
+        def fetch(chain: Chain) -> Update:
+            download = Download(chain, tiles, base, own_files, self.is_served, kept)
+
+            def read(connection: Connection, tile: int) -> None:
+                download.read(self.reader(connection, layout, fragment, tile), tile)
+
+            self.down.carry(own, in_lane_order(layout, fragment), read)
+            return download.result()
+
+        known = -1 if base is None else base.version
+        chain = self.chain(own, fragment, known, at_least)
+        try:
+            while True:
+                if len(chain.full.tiles) != len(tiles):
+                    raise BadCopyError(f"fragment {fragment} has other tiles in this run")
+                try:
+                    return fetch(chain)
+                except TileDamaged:
+                    before, chain = chain, self.chain(own, fragment, known, NEWEST)
+                    if chain.full.name == before.full.name:  # otherwise a snapshot replaced them
+                        raise
+        except (CopyDiffers, TileDamaged, ValueError) as error:
+            raise BadCopyError(str(error)) from error
+
+    def reader(
+        self, connection: Connection, layout: Layout, fragment: int, tile: int
+    ) -> TileReader:
+        """Reads the files of one tile."""
+        tiles = layout.tiles[fragment]
+
+        def get(name: str, max_bytes: int) -> Body | None:
+            lane = tiles[tile].owner(layout.num_lanes)
+            move = partial(self.get, connection, lane, name, max_bytes)
+            body = self.down.measure(move, counts=_shows_speed(tiles, tile))
+            self.num_received += len(body or b"")
+            return body
+
+        return TileReader(get, tiles)
+
+    def close(self) -> None:  # noqa: B027  # optional
+        """Release anything the connections share. Closing the control link must also do this."""
+
+
+def decoded(body: bytes, kind: type[T]) -> T:
+    """Read the syncer's answer. Raises LinkBrokenError if it is something else."""
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except msgspec.MsgspecError as error:
+        raise LinkBrokenError(f"the answer isn't from an Atoll syncer: {error}") from error
+
+
+def _shows_speed(tiles: Sequence[Tile], number: int) -> bool:
+    """Whether a tile's time says something about the link's speed. A fragment's small tiles, such
+    as a norm's weights, take a round trip on any link.
+    """
+    return 2 * tiles[number].size >= max(tile.size for tile in tiles)
+
+
+def _check(wanted: Callable[[], bool]) -> None:
+    if not wanted():
+        raise GivenUpError("this pseudo-gradient isn't needed any more")
+
+
+def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None = None) -> list[int]:
+    """A fragment's tiles, or some of them, taking the lanes in turn. Otherwise all connections
+    would carry tiles of one matrix, and wait for the same merger.
+    """
+    tiles = layout.tiles[fragment]
+    if numbers is None:
+        numbers = range(len(tiles))
+    # Each lane counts its own tiles, so all first tiles come before all second ones.
+    turns = [count() for _ in range(layout.num_lanes)]
+    return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(layout.num_lanes)]))
+
+
+for _kind in (Chain, Committed):  # msgspec may crash if two threads race to first use a class
+    msgspec.json.Decoder(_kind)

@@ -1,0 +1,82 @@
+"""How much of each site's recent training has reached the model.
+
+That a site's work is merged now and then says little: over a thin link, one fragment may get
+through while 98% of its training is dropped. So compare the tokens that were merged with those that
+it trained, over its last rounds. In rounds of 24, a site that took 192 steps may still have 48
+on their way. It is behind if less than half of the other 144 are in the model.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from atoll.common.observe.status import LearnerStatus
+from atoll.core.method.roster import AWAY
+from atoll.core.reasons import Reason
+from atoll.core.syncer.causes import UNMERGED
+
+NEW_INTERVALS, UNMERGED_S = 2, 15.0
+"""Work may be on its way for so many sync intervals, or this long. That must exceed `silence_s`,
+because a learner whose link is down counts as live for that long."""
+WINDOW_INTERVALS, WINDOW_S = 8, 60.0
+"""The share is measured over this many sync intervals, or this long if that is longer."""
+LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
+"""A site is behind below the first, until it is above the second. One threshold would flap."""
+MAX_SAMPLES = 100
+"""For one window of one site. The status may be asked for far more often."""
+
+
+class _Sample(NamedTuple):
+    at_s: float
+    step: int
+    tokens: int
+    in_model: int
+
+
+class MergedShares:
+    """Call `behind` with every new status."""
+
+    def __init__(self) -> None:
+        self._sync_interval = 1
+        self._samples: dict[tuple[str, int], deque[_Sample]] = {}
+        """By learner and incarnation. Counts start again with each life."""
+        self._behind: dict[str, Reason] = {}
+
+    def behind(
+        self, now_s: float, learners: Mapping[str, LearnerStatus], sync_interval: int
+    ) -> dict[str, Reason]:
+        """The sites that are behind, each with its share. `sync_interval` is in steps."""
+        self._sync_interval = sync_interval
+        before, self._samples = self._samples, {}
+        was_behind, self._behind = self._behind, {}
+        for name, learner in learners.items():
+            if learner["state"] == AWAY or not learner["step"]:
+                continue
+            life = (name, learner["incarnation"])
+            samples = self._samples[life] = before.get(life, deque())
+            now = _Sample(now_s, learner["step"], learner["tokens"], learner["in_model"])
+            self._add(samples, now)
+            then = samples[0]
+            if self._is_below(ENOUGH_SHARE if name in was_behind else LOW_SHARE, then, now):
+                share = (now.in_model - then.in_model) / (now.tokens - then.tokens)
+                self._behind[name] = Reason(UNMERGED, f"{share:.0%}")
+        return self._behind
+
+    def _add(self, samples: deque[_Sample], now: _Sample) -> None:
+        if not samples or self._windows_between(samples[-1], now) >= 1 / MAX_SAMPLES:
+            samples.append(now)
+        while len(samples) > 1 and self._windows_between(samples[1], now) >= 1:
+            samples.popleft()
+
+    def _windows_between(self, then: _Sample, now: _Sample) -> float:
+        by_steps = (now.step - then.step) / (WINDOW_INTERVALS * self._sync_interval)
+        return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
+
+    def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
+        num_steps, num_on_their_way = now.step - then.step, NEW_INTERVALS * self._sync_interval
+        if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
+            return False
+        due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps
+        return now.in_model - then.in_model < share * due_tokens

@@ -1,0 +1,238 @@
+"""Checks the rules that a whole run has to obey, independently of its cores.
+
+`Checks.handle` gets every event from every core, along with the resulting effects and state. The
+simulator calls it live, and `atoll verify` calls it from the tapes. Tapes have no common clock, so
+`atoll verify` replays all of the syncer's tapes first, then the learners'. This means that checks
+must not depend on how the syncer's events interleave with a learner's.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core import messages as msg
+from atoll.core.ids import PseudoGradient, PseudoGradientId
+from atoll.core.learner.state import HELD, OVER, READING, LearnerState
+from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.settings import ProtocolSettings
+
+RULES = {
+    "counted_once": "No pseudo-gradient or token is merged into a fragment twice.",
+    "durable_before_visible": "No learner hears of a version before it is on disk.",
+    "versions_rise_by_one": "Each version follows the one before it, and a restart loses none.",
+    "one_digest_per_version": "Every copy of a version has the same digest.",
+    "every_merge_had_its_quorum": "Each version was merged from at least K pseudo-gradients.",
+    "both_sides_agree": "Learners and syncer agree on each pseudo-gradient's contents and fate.",
+    "epochs_rise": "The epoch increases every time a syncer starts.",
+}
+"""The rules by name, as `atoll verify` prints them."""
+MAY_BE_MERGED = ("died", "left", "replaced")
+"""If a learner drops a pseudo-gradient for one of these reasons, it can't know whether the
+pseudo-gradient was merged.
+"""
+
+Place = tuple[PseudoGradientId, int]
+"""A pseudo-gradient, and its fragment."""
+
+
+@dataclass(slots=True)
+class Checks:
+    """Call `handle` with everything that happens. `wrong` lists violations, each with its rule."""
+
+    settings: ProtocolSettings
+    wrong: list[tuple[str, str]] = field(default_factory=list)
+    num_checked: Counter[str] = field(default_factory=Counter)
+    """How often each rule was checked."""
+    has_gaps: bool = False
+    """Part of the syncer's recording is missing, so learners may mention versions it lacks."""
+    versions: dict[int, int] = field(default_factory=dict)
+    """The newest version of each fragment that is on disk."""
+    num_merges: int = 0
+    merged_in: dict[Place, int] = field(default_factory=dict)
+    """The version that a pseudo-gradient went into."""
+    merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
+    """The last merged token, for each learner, life and fragment."""
+    _dropped: dict[Place, str] = field(default_factory=dict)
+    _pseudo_gradients: dict[Place, PseudoGradient] = field(default_factory=dict)
+    _digests: dict[tuple[int, int], str] = field(default_factory=dict)
+    _orders: dict[tuple[int, int], fx.Merge] = field(default_factory=dict)
+    _epochs: dict[str, int] = field(default_factory=dict)
+
+    def begin(self, state: SyncerState) -> None:
+        """Start with the syncer's state before its first recorded event."""
+        for fragment in state.fragments:
+            self._found(fragment)
+
+    def handle(self, party: str, core: Any, event: object, effects: list[fx.Effect]) -> None:
+        """Check one event and its effects. `core` is None if its state isn't known."""
+        match event:
+            case ev.InitialStored() if event.fragment not in self.versions:
+                self._saved(event.fragment, 0, event.digest)
+            case ev.Merged():
+                self._saved(event.fragment, event.version, event.digest)
+            case ev.MergeRecovered():
+                self._recovered(event)
+            case ev.Restarted():
+                self._restarted(party, event.epoch, core)
+            case msg.News():
+                self._announced(party, event)
+        is_over = any(isinstance(effect, fx.Over) for effect in effects)
+        for effect in effects:
+            match effect:
+                case fx.Merge():
+                    self._ordered(effect)
+                case fx.Upload():
+                    self._described(effect.pseudo_gradient)
+                case fx.Send():
+                    self._announced(party, effect.message)
+                case fx.Forget() if not is_over:
+                    self._forgotten(effect)
+
+    def _check(self, rule: str, holds: bool, text: str) -> None:
+        self.num_checked[rule] += 1
+        if not holds:
+            self.wrong.append((rule, text))
+
+    # ------------------------------------------------------------ versions
+
+    def _saved(self, fragment: int, version: int, digest: str) -> None:
+        """A version is on disk, so the pseudo-gradients that went into it now count as merged."""
+        before = self.versions.get(fragment, -1)
+        text = f"fragment {fragment} went from version {before} to {version}"
+        self._check("versions_rise_by_one", version == before + 1, text)
+        self.versions[fragment] = max(before, version)
+        self.num_merges += 1
+        self._digest(fragment, version, digest)
+        order = self._orders.pop((fragment, version), None)
+        if order is not None:
+            for term in order.terms:
+                self._merged(term.pseudo_gradient, version)
+
+    def _recovered(self, event: ev.MergeRecovered) -> None:
+        """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
+        merge = event.merge
+        fragment, version = merge.fragment, merge.version
+        known = self.versions.get(fragment, -1)
+        if version > known + 1:
+            self.has_gaps = True
+            self.versions[fragment] = version - 1
+        if self._orders.get((fragment, version), merge) != merge:
+            del self._orders[fragment, version]  # superseded by an attempt that isn't on tape
+        if version > known:
+            self._saved(fragment, version, event.digest)
+        self._digest(fragment, version, event.digest)
+        for pseudo_gradient in (term.pseudo_gradient for term in merge.terms):
+            self.merged_in.setdefault((pseudo_gradient.id, fragment), version)
+            life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation, fragment)
+            self.merged_up_to[life] = max(pseudo_gradient.end_token, self.merged_up_to.get(life, 0))
+
+    def _restarted(self, party: str, epoch: int, core: Any) -> None:
+        """After a restart, every version that was on disk must still be there."""
+        before = self._epochs.get(party, 0)
+        self._check("epochs_rise", epoch > before, f"{party}: epoch {epoch} after {before}")
+        self._epochs[party] = epoch
+        if core is None:
+            return
+        for fragment in getattr(core.state, "fragments", ()):  # a learner has none
+            known = self.versions.get(fragment.number, -1)
+            text = (
+                f"fragment {fragment.number} came back with version {fragment.version}, "
+                f"but {known} was on disk"
+            )
+            self._check("versions_rise_by_one", fragment.version >= known, text)
+            self._found(fragment)
+
+    def _found(self, fragment: Fragment) -> None:
+        """Accept a version from the syncer's state, even if its merge isn't on tape."""
+        if fragment.version > self.versions.get(fragment.number, -1):
+            self.has_gaps = True
+            self.versions[fragment.number] = fragment.version
+            self._digest(fragment.number, fragment.version, fragment.digest)
+
+    def _announced(self, party: str, news: msg.News) -> None:
+        """Check the versions in news that the syncer sent or a learner received."""
+        for fragment in news.fragments:
+            number, version = fragment.fragment, fragment.version
+            saved = self.versions.get(number, -1)
+            text = f"{party}: version {version} of fragment {number} was announced, "
+            text += f"but only {saved} was on disk"
+            self._check("durable_before_visible", version <= saved or self.has_gaps, text)
+            self._digest(number, version, fragment.digest)
+
+    def _digest(self, fragment: int, version: int, digest: str) -> None:
+        known = self._digests.setdefault((fragment, version), digest)
+        text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
+        self._check("one_digest_per_version", known == digest, text)
+
+    # ------------------------------------------------------------ pseudo-gradients
+
+    def _ordered(self, order: fx.Merge) -> None:
+        self._orders[order.fragment, order.version] = order
+        quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
+        text = f"version {order.version} of fragment {order.fragment} was merged from "
+        text += f"{len(order.terms)} pseudo-gradients, but K is {quorum}"
+        self._check("every_merge_had_its_quorum", len(order.terms) >= quorum, text)
+        for term in order.terms:
+            self._described(term.pseudo_gradient)
+
+    def _merged(self, pseudo_gradient: PseudoGradient, version: int) -> None:
+        id, fragment = pseudo_gradient.id, pseudo_gradient.fragment
+        first = pseudo_gradient.first_token
+        place, life = (id, fragment), (id.learner, id.incarnation, fragment)
+        known, end = self.merged_in.setdefault(place, version), self.merged_up_to.get(life, 0)
+        text = f"{id} is in versions {known} and {version} of fragment {fragment}"
+        self._check("counted_once", known == version, text)
+        text = f"{id} starts at token {first}, but fragment {fragment} already "
+        text += f"has all tokens up to {end}"
+        self._check("counted_once", known != version or first >= end, text)
+        self.merged_up_to[life] = max(end, pseudo_gradient.end_token)
+        code = self._dropped.get(place, "")
+        self._check("both_sides_agree", not code, f"{id} is merged, but was dropped as {code}")
+
+    def _described(self, pseudo_gradient: PseudoGradient) -> None:
+        """The learner that uploads it and the syncer that merges it must agree on it."""
+        known = self._pseudo_gradients.setdefault(
+            (pseudo_gradient.id, pseudo_gradient.fragment), pseudo_gradient
+        )
+        text = f"{pseudo_gradient.id} was described as {known}, and as {pseudo_gradient}"
+        self._check("both_sides_agree", known == pseudo_gradient, text)
+
+    def _forgotten(self, forget: fx.Forget) -> None:
+        """A learner has heard the fate of a pseudo-gradient, and forgets it."""
+        place, code = (forget.id, forget.fragment), forget.reason.code
+        version = self.merged_in.get(place)
+        if code == "merged":
+            text = f"a learner was told that {forget.id} was merged, but no version has it"
+            self._check("both_sides_agree", version is not None or self.has_gaps, text)
+        elif code not in MAY_BE_MERGED:
+            self._dropped[place] = code
+            text = f"{forget.id} is in version {version}, but was dropped as {code}"
+            self._check("both_sides_agree", version is None, text)
+
+
+def check_learner(state: LearnerState) -> list[str]:
+    """List the inconsistencies in a learner's state: in its tokens, versions and queues."""
+    wrong: list[str] = []
+    num_cuts = 0
+    for holding in state.holdings:
+        off = holding.ledger.balance(state.tokens) if state.phase != OVER else 0
+        if off:
+            wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
+        if holding.ledger.origin > state.tokens:
+            wrong.append(f"fragment {holding.number} counts more tokens than were trained")
+        is_own = holding.base == 0 and state.own in (READING, HELD)
+        if holding.base > holding.latest and not is_own:
+            wrong.append(f"fragment {holding.number} holds a version that was never announced")
+        if holding.cut is not None:
+            num_cuts += 1
+    if num_cuts > 2:
+        wrong.append(f"{num_cuts} cuts are ordered for one boundary")
+    # At most two uploads are queued, plus those that the syncer wants resent.
+    wanted_again = sum(len(holding.ledger.outstanding) for holding in state.holdings)
+    if state.phase == "training" and len(state.transfers) + num_cuts > 2 + wanted_again:
+        wrong.append(f"{len(state.transfers)} uploads are queued")
+    return wrong

@@ -1,0 +1,212 @@
+"""Reads tapes, and finds damage in them.
+
+If a process was killed, its last frame may be incomplete. Such a tape is *torn*, but usable. If
+anything else doesn't match its checksum, the tape is *damaged*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import accumulate, islice
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import msgspec
+
+from atoll.common.observe.tape.format import (
+    END,
+    ENTRY,
+    FRAME,
+    HEADER,
+    STATE,
+    Header,
+    checksum,
+    frame,
+    tape_files,
+)
+from atoll.common.protocol.constants import FORMAT, Formatted, written_by_other
+from atoll.common.protocol.records import RecordError, unpack
+
+_Pair = tuple[str, msgspec.Raw]
+_entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
+
+
+class TapeError(ValueError):
+    """A tape can't be read. The message says which file, and what is wrong with it."""
+
+    retryable = False
+
+
+class OtherVersionError(TapeError):
+    """The tape comes from another version of Atoll, so it can't be checked."""
+
+
+@dataclass(frozen=True, slots=True)
+class TapedEvent:
+    """An event that a core handled, with its time and its effects."""
+
+    now_s: float
+    event: Any
+    effects: list[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Tape:
+    """One file. `torn` and `damage` say what is wrong with it, if anything.
+
+    `ended` means that the process closed the file, so nothing is missing after the last entry.
+    """
+
+    path: Path
+    header: Header
+    state: Any
+    num_entries: int
+    torn: str = ""
+    damage: str = ""
+    ended: bool = False
+
+    @property
+    def party(self) -> str:
+        """Whose tape this is."""
+        return self.header.party
+
+    def entries(self) -> Iterator[TapedEvent]:
+        """Read the entries one by one. Raises TapeError on a bad one."""
+        payloads = (payload for kind, payload in _frames(self.path) if kind == ENTRY)
+        for number, payload in enumerate(islice(payloads, self.num_entries)):
+            try:
+                now_s, kind, event, packed = _entry.decode(payload)
+                effects = [unpack(effect_kind, data) for effect_kind, data in packed]
+                entry = TapedEvent(now_s, unpack(kind, event), effects)
+            except (RecordError, msgspec.MsgspecError) as error:
+                raise TapeError(f"{self.path}, entry {number}: {error}") from error
+            yield entry
+
+
+@dataclass(frozen=True, slots=True)
+class Tapes:
+    """All tapes in a folder: first the syncer's, then the learners', each in order.
+
+    `missing` says whose oldest files were deleted to save space.
+    """
+
+    tapes: list[Tape]
+    missing: list[str]
+    torn: list[str]
+    damage: list[str]
+
+    def of_syncer(self) -> Iterator[tuple[float, TapedEvent]]:
+        """All of the syncer's entries, each with its time on the machine's monotonic clock."""
+        for tape in self.tapes:
+            if tape.header.role == "syncer":
+                for entry in tape.entries():
+                    yield tape.header.clock_s + entry.now_s, entry
+
+
+def read_tapes(root: Path) -> Tapes:
+    """Read the tapes of all parties. Raises TapeError if there are none."""
+    if not root.is_dir():
+        raise TapeError(f"there is no folder {root}: pass a run's folder")
+    found = Tapes(tapes=[], missing=[], torn=[], damage=[])
+    for directory in sorted(path for path in root.iterdir() if path.is_dir()):
+        files = tape_files(directory)
+        first = files[0][0] if files else 1
+        if first > 1:
+            found.missing.append(
+                f"tapes of {directory.name} before {files[0][1].name} were deleted"
+            )
+        if [number for number, _ in files] != list(range(first, first + len(files))):
+            found.damage.append(f"a file is missing in {directory}")
+        for _, path in files:
+            try:
+                tape = read_tape(path)
+            except OtherVersionError:
+                raise
+            except TapeError as error:
+                # A process killed right after starting may leave a partial first frame.
+                if path == files[-1][1]:
+                    found.torn.append(str(error))
+                else:
+                    found.damage.append(str(error))
+                continue
+            found.tapes.append(tape)
+            if tape.torn:
+                found.torn.append(tape.torn)
+            if tape.damage:
+                found.damage.append(tape.damage)
+    if not (found.tapes or found.torn or found.damage):
+        raise TapeError(f"there are no tapes in {root}: pass a run's folder or its tapes folder")
+    found.tapes.sort(key=lambda tape: tape.header.role == "learner")
+    return found
+
+
+def read_tape(path: Path) -> Tape:
+    """Read one file. Raises TapeError if it doesn't start with a header and a state."""
+    head: list[tuple[int, bytes]] = []
+    num_entries = 0
+    last_kind = None
+    torn, damage, wrong = "", "", "not a tape"
+    try:
+        for kind, payload in _frames(path):
+            last_kind = kind
+            if kind == ENTRY:
+                num_entries += 1
+            if len(head) < 2:
+                head.append((kind, payload))
+    except _BadFrame as error:
+        wrong, text = str(error), f"{path}: {error}, after entry {num_entries}"
+        if error.is_end:
+            torn = text
+        else:
+            damage = text
+    if [kind for kind, _ in head] != [HEADER, STATE]:
+        raise TapeError(f"{path} has no header and state: {wrong}")
+    (_, header_bytes), (_, state_bytes) = head
+    try:
+        written = msgspec.msgpack.decode(header_bytes, type=Formatted).format
+        if written != FORMAT:  # older cores have decided differently
+            raise OtherVersionError(f"{path} {written_by_other(written)}: use that version")
+        header = msgspec.msgpack.decode(header_bytes, type=Header)
+        state = unpack(*msgspec.msgpack.decode(state_bytes, type=tuple[str, bytes]))
+    except (RecordError, msgspec.MsgspecError) as error:
+        raise OtherVersionError(f"{path} is from another version of Atoll: {error}") from error
+    return Tape(path, header, state, num_entries, torn, damage, ended=last_kind == END)
+
+
+class _BadFrame(ValueError):
+    """A frame is incomplete or damaged. `is_end`: nothing follows, so the process was probably
+    killed while writing this frame.
+    """
+
+    def __init__(self, text: str, is_end: bool):
+        super().__init__(text)
+        self.is_end = is_end
+
+
+def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
+    """The type and payload of each frame. Raises _BadFrame at the first bad one."""
+    with path.open("rb") as file:
+        while head := file.read(FRAME.size):
+            if len(head) < FRAME.size:
+                raise _BadFrame(f"{len(head)} bytes of a frame", is_end=True)
+            length, crc, kind = FRAME.unpack(head)
+            at = file.tell()
+            payload = file.read(length)
+            if len(payload) < length:
+                is_end = not _has_wrong_length(kind, crc, payload)
+                raise _BadFrame(f"{len(payload)} of {length} bytes of a frame", is_end)
+            if checksum(kind, payload) != crc:
+                rest = file.read()
+                # A power loss can garble the last frame, or leave zeros at the end of the file.
+                is_end = not rest or not any(head + payload + rest)
+                raise _BadFrame(f"a checksum doesn't match at byte {at}", is_end)
+            yield kind, payload
+
+
+def _has_wrong_length(kind: int, crc: int, rest: bytes) -> bool:
+    """Whether a frame only seems torn: the file was closed, or has all that the checksum covers."""
+    first = checksum(kind, b"")
+    sums = accumulate(rest, lambda so_far, byte: crc32(bytes((byte,)), so_far), initial=first)
+    return rest.endswith(frame(END, b"")) or crc in sums

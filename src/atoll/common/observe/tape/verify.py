@@ -1,0 +1,161 @@
+"""`atoll verify`: replays a run's tapes, and checks the rules in `checks.py`.
+
+The recorded events go through the cores again, which have to make the same decisions as before.
+Torn and missing tapes are reported but aren't errors: processes get killed, and old files are
+deleted. A damaged tape is an error, and so is a gap in the file numbers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from atoll import __version__
+from atoll.common.observe.tape.checks import RULES, Checks, check_learner
+from atoll.common.observe.tape.read import Tape, TapedEvent, TapeError, read_tapes
+from atoll.core.effects import Effect
+from atoll.core.learner.core import LearnerCore
+from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.core import SyncerCore
+
+WHOLE = "tapes_are_whole"
+LEDGER = "ledger_has_no_gap_or_overlap"
+REPLAY = "same_events_same_decisions"
+ALL_RULES = {
+    WHOLE: "Every checksum matches, and no file is missing.",
+    REPLAY: "When replayed, the cores make the same decisions.",
+    LEDGER: "Every trained token is merged, dropped, in flight or not yet sent.",
+    **RULES,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """A rule, and the first violation if there is one."""
+
+    name: str
+    ok: bool
+    rule: str
+    detail: str
+
+
+@dataclass(slots=True)
+class VerifyReport:
+    """The result for each rule, and which tapes were incomplete."""
+
+    ok: bool = True
+    parties: list[str] = field(default_factory=list)
+    checks: list[CheckResult] = field(default_factory=list)
+    torn: list[str] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def failed(self) -> list[str]:
+        """The names of the rules that were violated."""
+        return [check.name for check in self.checks if not check.ok]
+
+
+def verify(root: Path) -> VerifyReport:
+    """Check the tapes in a folder. Raises TapeError if there are none."""
+    found = read_tapes(root)
+    report = VerifyReport(torn=found.torn, missing=found.missing)
+    report.parties = list(dict.fromkeys(tape.party for tape in found.tapes))
+    wrong = [(WHOLE, text) for text in found.damage]
+    settings = found.tapes[0].header.settings if found.tapes else ProtocolSettings()
+    checks = Checks(settings, wrong, Counter({WHOLE: len(found.tapes)}))
+    syncer = [tape for tape in found.tapes if tape.header.role != "learner"]
+    if syncer:
+        checks.begin(syncer[0].state)
+    for tape in syncer:
+        _play(tape, checks, report)
+    last = {tape.party: tape.ended for tape in syncer}
+    unknown = sorted(set(range(settings.P)) - set(checks.versions))
+    checks.has_gaps |= bool(unknown or found.damage) or not all(last.values())
+    for tape in found.tapes[len(syncer) :]:
+        _play(tape, checks, report)
+    merged = {each.learner for each, _ in checks.merged_in}
+    if unknown:
+        report.missing.append(f"the syncer's tapes don't have fragments {unknown}")
+    report.missing += [
+        f"there is no tape for {name}" for name in sorted(merged - {*report.parties})
+    ]
+    for name, rule in ALL_RULES.items():
+        texts = [text for broken_rule, text in wrong if broken_rule == name]
+        more = f" (and {len(texts) - 1} more)" if len(texts) > 1 else ""
+        detail = f"{texts[0]}{more}" if texts else f"{checks.num_checked[name]} checked"
+        report.checks.append(CheckResult(name, not texts, rule, detail))
+    report.ok = not wrong
+    return report
+
+
+def _play(tape: Tape, checks: Checks, report: VerifyReport) -> None:
+    """Replay a tape, and check every entry."""
+
+    def differs(text: str) -> None:
+        recorded_by = tape.header.atoll_version
+        if recorded_by == __version__:
+            checks.wrong.append((REPLAY, text))
+        else:
+            report.notes.append(
+                f"Atoll {recorded_by} decided differently than {__version__}: {text}"
+            )
+
+    checks.settings = tape.header.settings  # K may change across a restart
+    for entry, core in played(tape, differs):
+        checks.num_checked[REPLAY] += 1
+        checks.handle(tape.party, core, entry.event, entry.effects)
+        if isinstance(core, LearnerCore):
+            checks.num_checked[LEDGER] += 1
+            checks.wrong += [(LEDGER, f"{tape.party}: {t}") for t in check_learner(core.state)]
+
+
+Core = SyncerCore | LearnerCore
+CORE_FAILS = (AssertionError, ValueError, LookupError, ArithmeticError, TypeError, AttributeError)
+"""What a core may raise if an event doesn't fit its state."""
+
+
+def played(tape: Tape, differs: Callable[[str], None]) -> Iterator[tuple[TapedEvent, Core | None]]:
+    """Replay a tape, yielding each entry and the core that has just handled it. If a decision
+    differs, call `differs`. From then on the core is None, because its state has diverged.
+    """
+    where = f"{tape.party}, {tape.path.name}"
+    core: Core | None = None
+    try:
+        core = core_of(tape)
+        for number, entry in enumerate(tape.entries()):
+            if core is not None:
+                wrong = _difference(core, entry)
+                if wrong:
+                    at = f"{where}, entry {number} at {entry.now_s:.3f} s, {entry.event}"
+                    differs(f"{at}: {wrong}")
+                    core = None
+            yield entry, core
+    except TapeError as error:
+        differs(str(error))
+
+
+def core_of(tape: Tape) -> Core:
+    """The recorded core, in its state before the first event."""
+    header, state = tape.header, tape.state
+    if header.role == "learner":
+        return LearnerCore.restore(header.settings, header.layout, state)
+    if header.run is None:
+        raise TapeError(f"{tape.path} has no run settings")
+    return SyncerCore.restore(header.settings, header.run, state)
+
+
+def _difference(core: Core, entry: TapedEvent) -> str:
+    """How a replayed decision differs from the recorded one. Empty if it doesn't."""
+    try:
+        effects: list[Effect] = core.handle(entry.now_s, entry.event)
+    except CORE_FAILS as error:
+        return f"the replayed core fails: {type(error).__name__}: {error}"
+    if effects == entry.effects:
+        return ""
+    for place, (was, now) in enumerate(zip(entry.effects, effects, strict=False)):
+        if was != now:
+            return f"effect {place} was {was}, but on replay it is {now}"
+    return f"it had {len(entry.effects)} effects, but on replay it has {len(effects)}"

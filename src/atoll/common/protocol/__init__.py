@@ -1,0 +1,37 @@
+"""What learners and the syncer may say to each other, and who may say it.
+
+    constants.py    the protocol's version, paths, headers and sizes
+    frames.py       control messages as JSON, within the `limits.py` of their fields
+    letters.py      the same messages as signed files, for learners that only share a bucket
+    model_files.py  a model's configuration and tokenizer
+    records.py      the cores' events, effects and states as bytes, for tapes and snapshots
+    passes.py       who may do what in a run
+    invite.py       a pass, with the address of the syncer and its certificate (`tls.py`)
+    site.py         what a training process and `atoll run` tell each other
+
+`atoll.common.links` carries the messages. This package checks their types, sizes and ranges, and
+the cores decide whether they make sense. Decoding only creates instances of the classes that are
+listed here. The run's secret is never printed, logged or sent.
+"""
+
+from __future__ import annotations
+
+
+class WireError(ValueError):
+    """A frame, header or file was refused. Nothing was changed.
+
+    `code` is for programs and counters, `sentence` for people.
+    """
+
+    retryable = False
+
+    def __init__(self, code: str, sentence: str):
+        super().__init__(f"{code}: {sentence}")
+        self.code = code
+        self.sentence = sentence
+
+
+class AccessError(Exception):
+    """An invite, a pass or a certificate can't be used. The message says how to fix it."""
+
+    retryable = False

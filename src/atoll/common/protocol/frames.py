@@ -1,0 +1,64 @@
+"""Control frames: messages as JSON objects.
+
+Each side sends only one kind of message, so frames have no type tag. `decode` is safe for untrusted
+input: it either returns a message whose fields are all within their limits, or raises `WireError`.
+Whether the message makes sense, and whether its sender may send it, is checked later.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import msgspec
+
+from atoll.common.protocol import WireError
+from atoll.common.protocol.constants import LEARNER_FRAME_BYTES
+from atoll.common.protocol.limits import CLIPPED, check_limits
+from atoll.core.messages import News, Standing
+
+_SHOWN = 200
+
+M = TypeVar("M", Standing, News)
+
+_encoder = msgspec.json.Encoder()
+# Created at import: msgspec may crash if two threads first use a class at the same time.
+_decoders: dict[type, msgspec.json.Decoder[Any]] = {
+    kind: msgspec.json.Decoder(kind) for kind in (Standing, News)
+}
+
+
+def encode(message: Standing | News) -> str:
+    """Encode a message as a text frame."""
+    if isinstance(message, Standing):
+        times = (message.step_s, message.step_age_s, message.fetch_s)
+        if not all(map(math.isfinite, times)):  # JSON would encode them as null
+            raise WireError("malformed", "a time in a Standing message is not finite")
+    for name, longest in CLIPPED.items():
+        text = getattr(message, name, "")
+        if len(text) > longest:
+            clipped: dict[str, Any] = {name: text[: longest - 1] + "…"}
+            message = replace(message, **clipped)
+    try:
+        return _encoder.encode(message).decode()
+    except UnicodeError as error:
+        raise WireError("malformed", "a string in the message isn't valid Unicode") from error
+
+
+def decode(frame: str | bytes, kind: type[M], limit_bytes: int = LEARNER_FRAME_BYTES) -> M:
+    """Decode a frame. `kind` is the only message type that its sender may send."""
+    num_bytes = len(frame)
+    if num_bytes <= limit_bytes and isinstance(frame, str) and not frame.isascii():
+        num_bytes = len(frame.encode(errors="surrogatepass"))
+    if num_bytes > limit_bytes:
+        raise WireError("too_large", f"a frame of more than {limit_bytes} bytes")
+    try:
+        message: M = _decoders[kind].decode(frame)
+        check_limits(message)
+        return message
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        # The error may quote what was sent, so shorten it and escape control characters.
+        why = str(error)[:_SHOWN]
+        why = why if why.isprintable() else ascii(why)
+        raise WireError("malformed", f"not {kind.__name__}: {why}") from error

@@ -1,0 +1,209 @@
+"""Passes: what their holders may do in a run, and under which names.
+
+    gpu-*.learner.1797870000000.0.4096.8.5b1f…   name, role, issued, ends, tokens, learners, seal
+
+The seal is an HMAC of everything before it, with the run's secret as the key. Only the syncer's
+machine can therefore issue passes, and it can check them without keeping a list.
+
+The holder of a pass can turn it into one that only allows watching (`watch_only`). The new seal is
+an HMAC with the old seal as the key. The URL of the run's page contains such a pass.
+
+A `repr` never shows a secret or a seal. Seals are compared in constant time.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+import secrets
+import time
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from fnmatch import fnmatchcase
+
+from atoll.common.protocol import AccessError
+
+SECRET_BYTES = 32
+MASK = "********"
+ANYBODY = "*"
+_LABEL = "atoll pass 1: "
+_LOOKS = "looks"
+_SCHEME = "Bearer "
+_SECRET = re.compile(r"^[A-Za-z0-9_-]{43}\Z")
+_NAME = re.compile(r"^[A-Za-z0-9_*-]{1,64}\Z")
+_PASS = re.compile(
+    r"^([A-Za-z0-9_*-]{1,64})\.(observer|learner|trusted|operator)\.([0-9]{1,15})\.([0-9]{1,12})"
+    r"\.([0-9]{1,12})\.([0-9]{1,6})(\.looks)?\.([0-9a-f]{64})\Z"
+)
+
+
+class Role(IntEnum):
+    """What a pass allows. Each role includes the ones before it."""
+
+    OBSERVER = 1
+    """Watch the run, and download its model."""
+    LEARNER = 2
+    """Train."""
+    TRUSTED = 3
+    """Train, without the limits that apply to guests."""
+    OPERATOR = 4
+    """End the run, retire sites, and revoke passes."""
+
+
+@dataclass(frozen=True, repr=False)
+class Secret:
+    """The secret of a run: 32 random bytes as URL-safe text. Only `reveal()` shows it."""
+
+    _text: str
+
+    def __post_init__(self) -> None:
+        if not _SECRET.match(self._text):
+            raise AccessError(
+                f"a run's secret must be 43 URL-safe characters ({SECRET_BYTES} bytes), but this "
+                f"one has {len(self._text)}: copy it again from the machine where the run was "
+                "created"
+            )
+
+    def reveal(self) -> str:
+        """The secret as text, for its file."""
+        return self._text
+
+    def __repr__(self) -> str:
+        return f"Secret({MASK})"
+
+
+def new_secret() -> Secret:
+    """Make a secret for a new run."""
+    return Secret(secrets.token_urlsafe(SECRET_BYTES))
+
+
+def run_id(secret: Secret) -> str:
+    """Distinguishes runs with the same name. Doesn't reveal anything about the secret."""
+    return _seal(secret.reveal(), "atoll run")[:16]
+
+
+def checksum_key(secret: Secret) -> str:
+    """What trusted sites key the checksums of their batches with."""
+    return _seal(secret.reveal(), "atoll checksums")
+
+
+@dataclass(frozen=True)
+class Pass:
+    """A pass for one learner, or for all whose names match a pattern such as `gpu-*`.
+
+    `ends` is when it expires, in seconds since 1970 (0: never). `tokens` limits the tokens per step
+    (0: the run's usual amount), because work with more tokens has more weight. `learners` limits
+    how many learners may use it at the same time (0: no limit).
+    """
+
+    name: str
+    role: Role
+    issued_ms: int
+    ends: int
+    tokens: int
+    learners: int
+    seal: str = field(repr=False)
+    is_watch_only: bool = False
+    """Only allows watching, regardless of the role."""
+
+    def admits(self, learner: str) -> bool:
+        """Whether the pass is valid for this learner."""
+        return fnmatchcase(learner, self.name)
+
+    def allows(self, role: Role) -> bool:
+        """Whether the pass grants this role's permissions."""
+        return role <= (Role.OBSERVER if self.is_watch_only else self.role)
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the limits for guests apply.
+
+        They don't apply to a pass that allows any name: its holder could evade them by switching
+        names.
+        """
+        return self.name != ANYBODY and self.role < Role.TRUSTED
+
+    def watch_only(self) -> Pass:
+        """A pass that only allows watching, and can be given to others."""
+        if self.is_watch_only:
+            return self
+        return replace(self, is_watch_only=True, seal=_seal(self.seal, _LOOKS))
+
+    @property
+    def claim(self) -> str:
+        """The pass without its seal."""
+        return f"{_terms(self)}.{_LOOKS}" if self.is_watch_only else _terms(self)
+
+    @property
+    def text(self) -> str:
+        """The complete pass as text. Keep it secret."""
+        return f"{self.claim}.{self.seal}"
+
+    @property
+    def authorization(self) -> str:
+        """The value of the `Authorization` header."""
+        return _SCHEME + self.text
+
+    def sign(self, body: bytes) -> str:
+        """Sign a message. The syncer, and anybody with the same pass, can check the signature."""
+        return hmac.new(self.seal.encode(), body, "sha256").hexdigest()
+
+
+def issue(
+    secret: Secret,
+    name: str = ANYBODY,
+    role: Role = Role.LEARNER,
+    ends: int = 0,
+    tokens: int = 0,
+    learners: int = 0,
+) -> Pass:
+    """Make a pass. See `Pass` for the parameters."""
+    if not _NAME.match(name):
+        raise AccessError(
+            f"{name!r} can't be a site's name: use 1 to 64 letters, digits, - and _, "
+            "and * as a wildcard"
+        )
+    unsealed = Pass(name, role, int(1000 * time.time()), ends, tokens, learners, "")
+    return replace(unsealed, seal=_seal(secret.reveal(), _LABEL + _terms(unsealed)))
+
+
+def read_pass(text: str) -> Pass:
+    """Parse a pass. Only the syncer can check whether it is valid."""
+    found = _PASS.match(text)
+    if found is None:
+        raise AccessError("its pass is incomplete: copy the invite again")
+    name, role, issued, ends, tokens, learners, looks, seal = found.groups()
+    numbers = (int(issued), int(ends), int(tokens), int(learners))
+    return Pass(name, Role[role.upper()], *numbers, seal, bool(looks))
+
+
+def claimed(claim: str, secret: Secret) -> Pass | None:
+    """Compute the pass for a claim, including its seal. None if the claim is malformed.
+
+    Anybody can make a claim, so the caller still has to check that the sender knows the seal.
+    """
+    with_dummy_seal = f"{claim}.{'0' * 64}"
+    if not _PASS.match(with_dummy_seal):
+        return None
+    found = read_pass(with_dummy_seal)
+    seal = _seal(secret.reveal(), _LABEL + _terms(found))
+    return replace(found, seal=_seal(seal, _LOOKS) if found.is_watch_only else seal)
+
+
+def presented(header: str, secret: Secret) -> Pass | None:
+    """The pass in an `Authorization` header. None if it isn't a valid pass of this run."""
+    scheme, text = header[: len(_SCHEME)], header[len(_SCHEME) :]
+    if scheme != _SCHEME or not _PASS.match(text):
+        return None
+    claim, _, seal = text.rpartition(".")
+    found = claimed(claim, secret)
+    return found if found is not None and hmac.compare_digest(found.seal, seal) else None
+
+
+def _terms(pass_: Pass) -> str:
+    numbers = (pass_.issued_ms, pass_.ends, pass_.tokens, pass_.learners)
+    return ".".join(map(str, (pass_.name, pass_.role.name.lower(), *numbers)))
+
+
+def _seal(key: str, text: str) -> str:
+    return hmac.new(key.encode(), text.encode(), "sha256").hexdigest()

@@ -1,0 +1,206 @@
+"""Which files make up a fragment's version: a full copy, and the increments since then.
+
+    f/03/00000016-0002-000028.all.0005      tile 5 of fragment 3: all its values in version 16
+    f/03/00000017-0002-000031.step.0005     its change from version 16 to 17
+    f/03/00000017-0002-000031.step.spare0   restores any one of merger 0's tiles of that increment
+
+`0002-000031` is attempt 31 of the run's second owner. A syncer may die before its log entry is
+written, and the next one may merge that version again, so only the log says which files count. It
+also has each tile's digest. A version's digest is a hash of the previous version's and of these.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from math import fsum
+
+import msgspec
+from msgspec.structs import replace
+
+from atoll.common.protocol.constants import KEPT_INCREMENTS
+
+VERSIONS = "f"
+INCREMENT, ALL = "step", "all"
+FOLDED, ROUNDED = "folded", "rounded"
+FEW_INCREMENTS = 2
+"""A reader that is at most this far behind always reads the increments, and never a full copy."""
+
+
+class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The files of one version: a full copy or an increment. Their names begin with `name`."""
+
+    name: str
+    digest: str
+    tiles: tuple[str, ...]
+    """Each file's `tile_digest`."""
+    num_spares: int
+    num_bytes: int
+    squares: float
+    """The sum of the squared values in the files, without buffers."""
+    checksum: int = 0
+    """For a full copy: `tile_files.checksum` of the values. Readers check their own copy by it."""
+    varied: tuple[str, ...] = ()
+    """For version 0: the tensors whose values look trained (`tensors/start.py`)."""
+
+    @property
+    def version(self) -> int:
+        return place_of(self.name)[1]
+
+    @property
+    def is_full(self) -> bool:
+        return self.name.endswith(ALL)
+
+    @property
+    def files(self) -> list[str]:
+        return files_of(self.name, len(self.tiles), self.num_spares)
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """What one merger has written of a version. These add up, and then give a `Stored`."""
+
+    tiles: dict[int, str] = {}
+    num_bytes: int = 0
+    squares: tuple[float, ...] = ()
+    """One for each tile, so that their sum doesn't depend on the number of mergers."""
+    checksum: int = 0
+    varied: tuple[str, ...] = ()
+
+    def __add__(self, other: Saved) -> Saved:
+        return Saved(
+            self.tiles | other.tiles,
+            self.num_bytes + other.num_bytes,
+            self.squares + other.squares,
+            (self.checksum + other.checksum) % 2**32,
+            self.varied + other.varied,
+        )
+
+    def stored(self, name: str, num_mergers: int, before: Stored | None = None) -> Stored:
+        """The whole version. `before` is the version that an increment follows, or the one whose
+        values a full copy has; None for version 0.
+        """
+        tiles = tuple(self.tiles[number] for number in range(len(self.tiles)))
+        if before is None:
+            digest = version_digest("", tiles)
+        elif name.endswith(ALL):  # the same values, in another form
+            digest = before.digest
+        else:
+            digest = version_digest(before.digest, tiles)
+        return Stored(
+            name=name,
+            digest=digest,
+            tiles=tiles,
+            num_spares=num_mergers,
+            num_bytes=self.num_bytes,
+            squares=fsum(self.squares),
+            checksum=self.checksum,
+            varied=tuple(sorted(set(self.varied))) if before is None else (),
+        )
+
+
+class Chain(msgspec.Struct, frozen=True):
+    """A fragment's newest full copy, and the increments up to its newest version.
+
+    `increments` may begin before the full copy. Learners use these to catch up, and mergers to
+    rebuild their state.
+    """
+
+    full: Stored
+    increments: tuple[Stored, ...] = msgspec.field(default=(), name="steps")  # its name in files
+
+    @property
+    def newest(self) -> Stored:
+        return self.increments[-1] if self.increments else self.full
+
+    @property
+    def version(self) -> int:
+        return self.newest.version
+
+    def after(self, version: int) -> tuple[Stored, ...] | None:
+        """The increments from this version to the newest; None if not all of them exist."""
+        num_increments = self.version - version
+        if not 0 <= num_increments <= len(self.increments):
+            return None
+        return self.increments[len(self.increments) - num_increments :]
+
+    @property
+    def needed(self) -> tuple[Stored, ...]:
+        """What the newest values are made of: the full copy, and the increments after it."""
+        increments = self.after(self.full.version)
+        if increments is None:
+            raise ValueError(f"the increments after version {self.full.version} aren't listed")
+        return (self.full, *increments)
+
+    def until(self, version: int) -> Chain:
+        """This chain as it was at a version, which mustn't be older than the full copy."""
+        return Chain(
+            self.full,
+            tuple(increment for increment in self.increments if increment.version <= version),
+        )
+
+    def for_reader(self, base: int) -> Chain:
+        """Without what a reader with version `base` (-1: none) doesn't need, because a small
+        model's chain can be larger than its increments.
+        """
+        increments = self.after(max(0, base))  # a reader's own weights may be version 0
+        if increments is None or len(increments) > FEW_INCREMENTS:  # it may read the full copy
+            increments = max(increments or (), self.needed[1:], key=len)
+        return Chain(replace(self.full, varied=()), increments or self.increments[-1:])
+
+    def folded(self, full: Stored) -> Chain:
+        """With a newer full copy of a version that this chain already has."""
+        if not self.full.version < full.version <= self.version:
+            return self  # a rollback came in between, or this copy is known
+        # A late reader prefers increments, as long as they are smaller than the full copy.
+        num_cheaper = full.num_bytes // self.newest.num_bytes
+        num_kept = max(KEPT_INCREMENTS, num_cheaper, self.version - full.version)
+        return Chain(full, self.increments[-num_kept:])
+
+
+def extended(chain: Chain | None, new: Stored) -> Chain:
+    """A chain with its next version. A full one, after a rollback, starts it again."""
+    if chain is None or new.is_full:
+        return Chain(new)
+    return Chain(chain.full, (*chain.increments, new))
+
+
+def version_name(fragment: int, version: int, epoch: int, attempt: int, form: str) -> str:
+    """How the names of a version's files begin."""
+    return f"{VERSIONS}/{fragment:02d}/{version:08d}-{epoch:04d}-{attempt:06d}.{form}"
+
+
+def place_of(name: str) -> tuple[int, int]:
+    """The fragment and the version in a name."""
+    _, fragment, file = name.split("/")
+    return int(fragment), int(file.partition("-")[0])
+
+
+def tile_name(name: str, tile: int) -> str:
+    """The file of one tile."""
+    return f"{name}.{tile:04d}"
+
+
+def spare_name(name: str, merger: int) -> str:
+    """The file from which one of a merger's tiles can be restored."""
+    return f"{name}.spare{merger}"
+
+
+def folded_name(name: str, tile: int, in_bf16: bool = False) -> str:
+    """All values of a tile after this increment. A merger computes this file on request."""
+    return f"{name}.{ROUNDED if in_bf16 else FOLDED}{tile:04d}"
+
+
+def files_of(name: str, num_tiles: int, num_spares: int) -> list[str]:
+    """All files of a version."""
+    tiles = [tile_name(name, tile) for tile in range(num_tiles)]
+    return [*tiles, *(spare_name(name, merger) for merger in range(num_spares))]
+
+
+def tile_digest(body: bytes | bytearray | memoryview) -> str:
+    """The first 128 bits of a file's sha256, in hex."""
+    return hashlib.sha256(body).hexdigest()[:32]
+
+
+def version_digest(previous: str, tiles: Sequence[str]) -> str:
+    """A version's digest. For version 0, `previous` is empty."""
+    return hashlib.sha256(" ".join((previous, *tiles)).encode()).hexdigest()

@@ -1,0 +1,183 @@
+"""Log entries: the kinds of facts, and how they are stored (a digest, then JSON)."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any, TypeVar
+
+import msgspec
+
+from atoll.common.protocol.constants import (
+    EXPORTED_BY,
+    FORMAT,
+    OLDEST_FORMAT,
+    Formatted,
+    other_format,
+)
+from atoll.common.store.log import LogDamaged, OtherVersion
+from atoll.common.store.log.chain import Stored
+from atoll.core.effects import Merge
+from atoll.tensors.settings import Merging
+
+T = TypeVar("T")
+
+DIGEST_LENGTH = 64
+_RUN_NAME = re.compile(r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")
+
+
+class Owner(msgspec.Struct, frozen=True):
+    """A process that writes the log. `token` identifies it, since process IDs get reused."""
+
+    host: str
+    pid: int
+    token: str
+    is_rollback: bool = False
+    """This is `atoll rollback`, which only borrows the run from its syncer."""
+
+    def __str__(self) -> str:
+        return f"process {self.pid} on {self.host}"
+
+
+class Begun(msgspec.Struct, frozen=True, tag="begun"):
+    """The first fact of a run. `numbers` are the settings that can't change."""
+
+    run: str
+    numbers: dict[str, Any]
+
+
+class LaidOut(msgspec.Struct, frozen=True, tag="layout"):
+    """How the model is split into fragments."""
+
+    layout: dict[str, Any]
+
+
+class Decided(msgspec.Struct, frozen=True, tag="decision"):
+    """A decision by the core that has to survive a restart, such as a new lease or phase."""
+
+    number: int
+    kind: str
+    fields: tuple[tuple[str, str], ...]
+
+
+class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
+    """A fragment has a new version. `merge` says whose work it contains. This one fact commits all
+    of its tiles.
+    """
+
+    merge: Merge
+    stored: Stored
+
+
+class Folded(msgspec.Struct, frozen=True, tag="folded"):
+    """A snapshot has made a full copy of a version, so readers can skip earlier increments."""
+
+    stored: Stored
+
+
+class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
+    """How the run merges. This depends on version 0, and is saved with its last fragment. If it
+    changes, the newest one holds.
+    """
+
+    merging: Merging
+
+
+class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
+    """Passes for this name are no longer valid if they were issued at or before this time."""
+
+    name: str
+    at_ms: int
+
+
+class Moved(msgspec.Struct, frozen=True, tag="moved"):
+    """The run was moved to this place, and continues only there."""
+
+    place: str
+
+
+class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
+    """The owner has stopped normally, so a standby can take over immediately."""
+
+    has_ended: bool
+    """Whether the run is over, too."""
+
+
+Fact = Begun | LaidOut | Decided | NewVersion | Folded | Chosen | Revoked | Moved | Stopped
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """What a run had used up by `at`, for `max_cost` and `max_hours`. Times count from 1970."""
+
+    at: float
+    cost: float
+    price_per_hour: float
+    training_since: float | None
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """An entry. `after` is the digest of the one before it. `epoch` counts the owners."""
+
+    after: str
+    epoch: int
+    owner: Owner
+    facts: tuple[Fact, ...] = ()
+    format: int = FORMAT
+    usage: Usage | None = None
+    """A syncer adds this to every entry. It isn't a fact, so that older readers can skip it."""
+
+
+def checked_name(run: str) -> str:
+    """Return the run name unchanged. Raises ValueError if it isn't usable as a folder name."""
+    if not _RUN_NAME.match(run):
+        raise ValueError(
+            f"run name {run!r}: use 1 to 64 letters, digits, '.', '_' or '-', starting with a "
+            "letter or digit"
+        )
+    return run
+
+
+def entry_name(number: int) -> str:
+    """An entry's file name."""
+    return f"log/{number:012d}"
+
+
+def number_in(name: str) -> int:
+    """The number in the name of an entry or a snapshot."""
+    return int(name.rpartition("/")[2])
+
+
+def seal(value: msgspec.Struct) -> tuple[str, bytes]:
+    """Encode a value as JSON. Returns its digest, and the file content: digest, then JSON."""
+    text = msgspec.json.encode(value)
+    digest = hashlib.sha256(text).hexdigest()
+    return digest, b"%s\n%s\n" % (digest.encode(), text)
+
+
+def unseal(name: str, body: bytes) -> tuple[str, bytes]:
+    """The digest and the JSON in a file. Raises LogDamaged or OtherVersion."""
+    digest = body[:DIGEST_LENGTH].decode("ascii", "replace")
+    text = body[DIGEST_LENGTH + 1 : -1]  # each of the two ends with a newline
+    if hashlib.sha256(text).hexdigest() != digest or len(body) != DIGEST_LENGTH + len(text) + 2:
+        raise LogDamaged(name, "its content doesn't match its digest")
+    refused = other_format(msgspec.json.decode(text, type=Formatted).format)
+    if refused:
+        raise OtherVersion(name, refused)
+    return digest, text
+
+
+def decoded(name: str, text: bytes, kind: type[T]) -> T:
+    """Decode the JSON that `unseal` has returned. Raises OtherVersion."""
+    try:
+        return msgspec.json.decode(text, type=kind)
+    except msgspec.ValidationError as error:
+        raise uses_removed_feature(name, error) from error
+
+
+def uses_removed_feature(name: str, error: Exception) -> OtherVersion:
+    """The error for an undamaged file in an accepted format whose values this version rejects."""
+    return OtherVersion(
+        name,
+        f"uses a feature that this version of Atoll no longer has ({error}): export the run with "
+        f"Atoll {EXPORTED_BY[OLDEST_FORMAT]}, or start a new run in another folder",
+    )

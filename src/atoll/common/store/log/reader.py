@@ -1,0 +1,233 @@
+"""Reads a run: its newest snapshot, then all later entries. Doesn't change anything."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from atoll.common.store import LateListing
+from atoll.common.store.disk import Disk
+from atoll.common.store.interface import Blobs
+from atoll.common.store.listing import own_names
+from atoll.common.store.log import LogDamaged, OtherVersion, RunNotFound
+from atoll.common.store.log.entries import (
+    Begun,
+    Entry,
+    Fact,
+    Usage,
+    checked_name,
+    decoded,
+    entry_name,
+    number_in,
+    unseal,
+)
+from atoll.common.store.log.snapshots import SNAPSHOTS, Snapshot, read_snapshot
+from atoll.common.store.places import is_bucket, store_at
+
+LOG = "log"
+
+
+class Trimmed(Exception):
+    """The next entries were deleted, because there is a newer snapshot. Restart from it."""
+
+
+@dataclass
+class Cursor:
+    """A position in the log: the last entry that was read, and its owner's `epoch`."""
+
+    blobs: Blobs
+    number: int = 0
+    digest: str = ""
+    epoch: int = 0
+
+    def read(self) -> Entry | None:
+        """Read the next entry. Raises `Trimmed` or `LogDamaged`.
+
+        None doesn't mean that the log ends here: the entry may have been deleted long ago. Use
+        `read_to_end` before you rely on that. It also lists the log, which costs more in a bucket.
+        """
+        name = entry_name(self.number + 1)
+        body = self.blobs.get(name)
+        if body is None:
+            return None
+        digest, text = unseal(name, body)
+        entry = decoded(name, text, Entry)
+        if entry.after != self.digest:
+            self._refuse(name, "it doesn't follow the entry before it")
+        self.number, self.digest, self.epoch = self.number + 1, digest, entry.epoch
+        return entry
+
+    def read_to_end(self) -> Iterator[Entry]:
+        """Read all entries up to the real end of the log. Raises `Trimmed` or `LogDamaged`."""
+        while True:
+            yield from iter(self.read, None)
+            later = own_names(self.blobs, LOG, after=entry_name(self.number))
+            if not later:
+                return
+            name = entry_name(self.number + 1)
+            if later[0] != name:
+                self._refuse(name, f"it is missing, but {later[0]} exists")
+
+    def _refuse(self, name: str, reason: str) -> None:
+        """Raise `LogDamaged`, or `Trimmed` if a newer snapshot explains it."""
+        newest = own_names(self.blobs, SNAPSHOTS)
+        if newest and number_in(newest[-1]) > self.number:
+            raise Trimmed
+        raise LogDamaged(name, reason)
+
+
+@dataclass(frozen=True)
+class Recovered:
+    """What was read from a log: a snapshot, if there is one, and all entries after it."""
+
+    snapshot: Snapshot | None
+    entries: list[Entry]
+    end: Cursor
+    owners: tuple[int, ...]
+    """The first entry of each owner. These are never deleted."""
+    notes: tuple[str, ...] = ()
+    """Warnings about damaged files that the reader worked around."""
+
+    @property
+    def facts(self) -> list[Fact]:
+        """The facts of all entries, in order."""
+        return [fact for entry in self.entries for fact in entry.facts]
+
+    @property
+    def last_facts(self) -> tuple[Fact, ...]:
+        """The facts of the last entry."""
+        return self.entries[-1].facts if self.entries else ()
+
+    @property
+    def usage(self) -> Usage | None:
+        """What the run has used up. None if no syncer has recorded that yet."""
+        for entry in reversed(self.entries):
+            if entry.usage is not None:
+                return entry.usage
+        return None if self.snapshot is None else self.snapshot.usage
+
+    @property
+    def numbers(self) -> dict[str, Any]:
+        """The settings that can't change, from the snapshot or the run's first entry."""
+        if self.snapshot is not None:
+            return self.snapshot.numbers
+        return next(fact.numbers for fact in self.facts if isinstance(fact, Begun))
+
+
+def read_run(blobs: Blobs) -> Recovered:
+    """Read a run. Raises `RunNotFound`, `LogDamaged` or `OtherVersion`."""
+    check_first_entry(blobs)
+    while True:
+        try:
+            return _read(blobs)
+        except Trimmed:
+            continue  # a newer snapshot replaced the entries while we were reading
+
+
+def check_first_entry(blobs: Blobs) -> None:
+    """Raise OtherVersion if the run was begun in a format that this version doesn't read.
+
+    Later entries and snapshots may have a newer format, and still depend on the old version's
+    rules. The first entry is never deleted.
+    """
+    name = entry_name(1)
+    if (body := blobs.get(name)) is not None:
+        with suppress(LogDamaged):  # a snapshot may have replaced this entry
+            unseal(name, body)
+
+
+def _read(blobs: Blobs) -> Recovered:
+    snapshot, damage = _newest_snapshot(blobs)
+    end = Cursor(blobs)
+    owners: tuple[int, ...] = ()
+    if snapshot is not None:
+        end = Cursor(blobs, snapshot.entry, snapshot.digest, snapshot.epoch)
+        owners = snapshot.owners
+    try:
+        entries, owners = _read_further(end, owners)
+    except Trimmed:
+        if damage is not None:
+            raise damage from None  # the log after older snapshots is already deleted
+        raise
+    if not entries and snapshot is None:
+        raise damage or RunNotFound("there is no run here")
+    notes = []
+    if damage is not None:
+        notes.append(f"{damage.what}; using an older one and the log instead")
+    if not entries and not own_names(blobs, LOG):  # retention never deletes the first entry
+        lost = "Later merges and revocations are lost, and running sites must be restarted"
+        notes.append(f"the log is missing; continuing from snapshot {end.number}. {lost}")
+    return Recovered(snapshot, entries, end, owners, tuple(notes))
+
+
+def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
+    """Read all entries after a position. Returns them, and the updated list of owners."""
+    entries: list[Entry] = []
+    epoch = end.epoch
+    for entry in end.read_to_end():
+        entries.append(entry)
+        if entry.epoch > epoch:
+            owners, epoch = (*owners, end.number), entry.epoch
+    return entries, owners
+
+
+def _newest_snapshot(blobs: Blobs) -> tuple[Snapshot | None, LogDamaged | None]:
+    """The newest undamaged snapshot, and the error from the newest damaged one that was skipped.
+
+    The log is kept from the second-newest snapshot onwards, so a run survives one damaged snapshot.
+    """
+    damage: LogDamaged | None = None
+    for name in reversed(own_names(blobs, SNAPSHOTS)):
+        try:
+            snapshot = read_snapshot(blobs, name)
+        except LogDamaged as error:
+            damage = damage or error
+            continue
+        if snapshot is not None:
+            return snapshot, damage
+    return None, damage
+
+
+def blobs_of(root: Path | str, run: str, disk: Disk | None = None) -> Blobs:
+    """The store for a new or existing run. Raises OtherVersion if an older Atoll wrote it."""
+    address = f"{root}/{checked_name(run)}"
+    if not is_bucket(address) and any(Path(address).glob("manifest-*.json")):
+        fix = "continue with the version that wrote it, or start a new run in another folder"
+        raise OtherVersion(address, f"was written by an older version of Atoll: {fix}")
+    return store_at(address, disk)
+
+
+def has_begun(blobs: Blobs) -> bool:
+    """Whether the run has started."""
+    return bool(own_names(blobs, LOG) or own_names(blobs, SNAPSHOTS))
+
+
+def is_being_written(blobs: Blobs, within_s: float) -> bool:
+    """Whether the log gets a new entry within this time. This needs no clock that agrees with the
+    syncer's. Raises LateListing if the store hides entries that exist.
+    """
+    last = max(map(number_in, own_names(blobs, LOG)), default=0)
+    until_s = time.monotonic() + within_s
+    while blobs.get(entry_name(last + 1)) is None:
+        if not last or time.monotonic() > until_s:
+            return False
+        time.sleep(blobs.poll_s)
+    if not own_names(blobs, LOG, after=entry_name(last)):
+        raise LateListing
+    return True
+
+
+def read_run_in(root: Path | str, run: str, disk: Disk | None = None) -> tuple[Blobs, Recovered]:
+    """Read a run, without taking it over."""
+    blobs = blobs_of(root, run, disk)
+    try:
+        return blobs, read_run(blobs)
+    except RunNotFound:
+        raise RunNotFound(
+            f"run {run!r} isn't in {root}: check the folder and the name, or start a new "
+            "run with `atoll init`"
+        ) from None

@@ -1,0 +1,163 @@
+"""Deletes files that the run no longer needs.
+
+A restart reads the newest snapshot, or the one before it if that is damaged. The log and all
+`.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
+except for some that the user can roll back to. These don't need the log.
+
+Among them are the last two with a full copy of the model. A snapshot without a full copy only
+lists earlier files, which nobody has read. If such a file is damaged, no more full copies can be
+made, and the last two are the only way back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import msgspec
+
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.listing import own_names
+from atoll.common.store.log import LogDamaged
+from atoll.common.store.log.chain import VERSIONS, Chain, place_of
+from atoll.common.store.log.entries import entry_name, number_in
+from atoll.common.store.log.reader import LOG
+from atoll.common.store.log.snapshots import SNAPSHOTS, Kept, Snapshot, read_snapshot, snapshot_name
+from atoll.deleting import delete_stored
+from atoll.tensors.sizes import DISK_SHARE
+
+KEEP_LAST = 2
+"""How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
+FOLD_AT = 2
+"""A fragment gets a new full copy once its increments are this many times as large: after 15 rounds
+in int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
+bucket the site downloads them instead, so there it pays as soon as they are larger.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Retention:
+    """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
+
+    num_permanent: int = 0
+    """How many to keep permanently. With 4, the first one after each quarter of the budget."""
+    budget: int = 1
+
+    def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
+        """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
+        with_full_copy = [other for other in among if other.is_full]
+        if kept.mark:
+            why = f"the first after {kept.mark} of the budget"
+        elif kept in among[-KEEP_LAST:]:
+            why = "among the newest"
+        elif kept in with_full_copy[-KEEP_LAST:]:
+            why = "among the newest full copies"
+        else:
+            return ""
+        return f"{why}; undone by a rollback" if kept.is_undone else why
+
+    def kept(self, snapshots: Sequence[Kept]) -> tuple[Kept, ...]:
+        """Which of these snapshots to keep, oldest first."""
+        return tuple(snapshot for snapshot in snapshots if self.reason(snapshot, snapshots))
+
+    def mark(self, spent_before: int, spent: int) -> str:
+        """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
+        if not self.budget:  # the run's length isn't known yet
+            return ""
+        before = self.num_permanent * spent_before // self.budget
+        now = self.num_permanent * spent // self.budget
+        return f"{now / self.num_permanent:.0%}" if now > before else ""
+
+
+def beyond_share(
+    blobs: Blobs, kept: Sequence[Kept], chains: Mapping[int, Chain], free_bytes: int
+) -> list[Kept]:
+    """The permanent snapshots that have to go, so that the others take at most `DISK_SHARE` of the
+    space that would be free without them: first those that a rollback has undone, then the oldest.
+    Files that the `chains` need don't count.
+    """
+    needed, sizes = _file_sizes(chains), dict[str, int]()
+    totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all better ones
+    marked = [candidate for candidate in kept if candidate.mark]
+    for permanent in sorted(marked, key=lambda candidate: (candidate.is_undone, -candidate.entry)):
+        with suppress(StoreError):  # that mustn't prevent a new snapshot
+            snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
+            if snapshot is not None:
+                sizes |= _file_sizes(snapshot.chains)
+        totals[permanent] = sum(size for name, size in sizes.items() if name not in needed)
+    allowed_bytes = DISK_SHARE * (free_bytes + max(totals.values(), default=0))
+    return [candidate for candidate in kept if totals.get(candidate, 0) > allowed_bytes]
+
+
+def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
+    """The bytes of each version that the chains need. A spare is about as large as a tile."""
+    versions = [stored for chain in chains.values() for stored in chain.needed]
+    return {
+        version.name: version.num_bytes * len(version.files) // len(version.tiles)
+        for version in versions
+    }
+
+
+def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
+    """Delete everything that isn't needed for a restart or by a kept snapshot.
+
+    This is safe even if the syncer hasn't yet noticed that another one has taken over. Its newest
+    snapshot is older than the new owner's, so it only deletes what the new owner doesn't need
+    either.
+    """
+    stays = {snapshot_name(kept.entry) for kept in newest.kept}
+    old = [name for name in own_names(blobs, SNAPSHOTS) if number_in(name) < newest.entry]
+    unneeded = [name for name in old if name not in stays]
+    # The oldest snapshot that a restart may need. Without it, the log and all versions stay.
+    has_enough = len(newest.kept) >= KEEP_LAST
+    oldest = _if_intact(blobs, newest.kept[-KEEP_LAST]) if has_enough else None
+    if oldest is not None:
+        owners = {entry_name(number) for number in newest.owners}
+        entries = [name for name in own_names(blobs, LOG) if number_in(name) <= oldest.entry]
+        unneeded += [name for name in entries if name not in owners]
+        unneeded += _old_versions(blobs, newest, oldest)
+    delete_stored(blobs, unneeded)
+
+
+def _if_intact(blobs: Blobs, kept: Kept) -> Snapshot | None:
+    """Read a kept snapshot. None if it is damaged or gone."""
+    with suppress(LogDamaged):
+        return read_snapshot(blobs, snapshot_name(kept.entry))
+    return None
+
+
+def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]:
+    """The version files that no kept snapshot and no restart needs."""
+    used: set[str] = set()
+    for kept in newest.kept:
+        snapshot = _if_intact(blobs, kept)
+        if snapshot is not None:  # nobody can use a damaged one anyway
+            used |= {stored.name for chain in snapshot.chains.values() for stored in chain.needed}
+    for chain in (*newest.chains.values(), *oldest.chains.values()):
+        used |= {stored.name for stored in (chain.full, *chain.increments)}
+    since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
+    found = []
+    for name in own_names(blobs, VERSIONS):
+        fragment, version = place_of(name)
+        # Not `<=`: the run's next owner may be making a full copy of exactly that version.
+        if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
+            found.append(name)
+    return found
+
+
+def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
+    """Free disk space: delete the model of the older snapshots that aren't permanent. Returns the
+    newest snapshot, with its shorter list of kept ones.
+
+    The snapshots themselves and the log are small, and stay: if the newest snapshot gets damaged,
+    a restart needs them, but not their model.
+    """
+    # The last full copy is the way back after damage, and later snapshots need its files anyway.
+    with_full_copy = [candidate for candidate in newest.kept if candidate.is_full]
+    spared = [newest.kept[-1], *with_full_copy[-1:]]
+    kept = tuple(candidate for candidate in newest.kept if candidate.mark or candidate in spared)
+    newest = msgspec.structs.replace(newest, kept=kept)
+    delete_stored(blobs, _old_versions(blobs, newest, newest))
+    return newest

@@ -1,0 +1,88 @@
+"""Rolls back to an older model: its values become the next version of each fragment.
+
+This way version numbers never decrease. Learners drop their unmerged work, and download the old
+values. The work that was undone no longer counts towards the budget. To write its log entry, a
+rollback takes over the run. A running syncer waits for it to finish, and then takes the run back.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from atoll.common.protocol.records import unpack
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log import RunNotFound
+from atoll.common.store.log.chain import ALL, Chain, files_of, version_name
+from atoll.common.store.log.entries import NewVersion, Stopped
+from atoll.common.store.log.reader import read_run
+from atoll.common.store.log.snapshots import Snapshot, read_snapshot, snapshot_name
+from atoll.common.store.log.values import TileReader, write_full
+from atoll.common.store.log.versions import stored_model
+from atoll.common.store.log.writer import Writer, take_from_syncer
+from atoll.core.effects import Merge
+from atoll.core.method.state import SyncerState
+from atoll.core.reasons import Reason
+from atoll.deleting import delete_stored
+from atoll.tensors.tiles import Tile
+
+ALIVE_S = 10.0
+"""A large model takes long to copy. An empty entry this often tells the syncer to keep waiting."""
+
+
+def roll_back(blobs: Blobs, number: int) -> int:
+    """Roll back to a snapshot. Returns how many tokens had been merged by then."""
+    snapshot = read_snapshot(blobs, snapshot_name(number))
+    if snapshot is None:
+        raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
+    torch.set_num_threads(1)  # beside training, its threads would mostly wait for each other
+    writer = take_from_syncer(blobs, is_rollback=True)  # do this first: big models load slowly
+    facts: list[NewVersion] = []
+    try:
+        facts = _copy_versions(blobs, snapshot, writer)
+    finally:  # even after an error or Ctrl-C, because the syncer is waiting
+        writer.append([*facts, Stopped(has_ended=False)])
+    return snapshot.kept[-1].tokens
+
+
+def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
+    then: SyncerState = unpack("SyncerState", snapshot.core)
+    found = stored_model(read_run(blobs))
+    assert found is not None, "a run with a snapshot has a layout"
+    facts, written, wrote_s = [], [], time.monotonic()
+
+    def values_of(reader: TileReader, chain: Chain, tile: Tile) -> Tensor:
+        nonlocal wrote_s
+        if time.monotonic() >= wrote_s + ALIVE_S:
+            writer.append([])
+            wrote_s = time.monotonic()
+        return reader.values(chain, tile)
+
+    try:
+        for fragment, old in snapshot.chains.items():
+            tiles = found.layout.tiles[fragment]
+            following = found.chains[fragment].version + 1
+            name = version_name(fragment, following, writer.epoch, 0, ALL)
+            written += files_of(name, len(tiles), num_spares=1)
+            read = partial(values_of, TileReader(blobs.get, tiles), old)
+            saved = write_full(blobs, name, tiles, read)
+            stored = saved.stored(name, num_mergers=1, before=old.newest)
+            state = then.fragments[fragment]
+            merge = Merge(
+                fragment,
+                following,
+                merged_tokens=state.merged_tokens,
+                reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
+                spent=state.spent,
+            )
+            facts.append(NewVersion(merge, stored))
+    except BaseException:
+        with suppress(StoreError):  # they may have filled the disk, and then the run would stall
+            delete_stored(blobs, written)
+        raise
+    return facts

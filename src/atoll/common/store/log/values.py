@@ -1,0 +1,318 @@
+"""Reads and writes the values of a version, one tile at a time.
+
+Learners, followers, exports and mergers all read in this way, from a folder, a bucket or a merger's
+server, and so they all get the same bits. Each file is checked against its digest before use.
+
+The model's values exist only in the store, so one flipped bit there must not lose them. Each merger
+therefore adds a *spare* to the tiles that it writes for a version: the XOR of their files. If one
+of them is damaged or missing, the XOR of the spare and all the others is that file.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from math import fsum
+
+import torch
+from torch import Tensor
+
+from atoll.common.store import DiskFailed, StoreError
+from atoll.common.store.interface import Blobs, Body
+from atoll.common.store.log import TileDamaged
+from atoll.common.store.log.chain import (
+    FEW_INCREMENTS,
+    Chain,
+    Saved,
+    Stored,
+    folded_name,
+    spare_name,
+    tile_digest,
+    tile_name,
+    version_digest,
+)
+from atoll.tensors.codecs import as_uint8
+from atoll.tensors.fastest import FASTEST
+from atoll.tensors.merge import Measured, measured
+from atoll.tensors.published import TileUpdate, Update, Version
+from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.start import is_varied
+from atoll.tensors.tile_files import TileFile, checksum, codec_in
+from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
+
+Arrivals = dict[int, tuple[Version, TileUpdate]]
+"""The tiles of a download that have arrived, each with the version that it leads to."""
+Get = Callable[[str, int], Body | None]
+"""Reads a file of at most this many bytes, like `Blobs.get`."""
+
+INCREMENTS_AT_ONCE = 8
+"""How many increments to add in one pass over a tile. In int4 they are as large as its values."""
+
+log = logging.getLogger("atoll.store")
+
+
+class CopyDiffers(ValueError):
+    """A reader's own copy isn't what was published. It has to read a full copy."""
+
+
+@dataclass(frozen=True)
+class TileReader:
+    """Reads the tiles of one fragment. Raises TileDamaged, or whatever `get` raises."""
+
+    get: Get
+    tiles: Sequence[Tile]
+
+    def file(self, stored: Stored, tile: Tile) -> TileFile:
+        """One file of a version, restored from its spare if necessary."""
+        name = tile_name(stored.name, tile.number)
+        try:
+            body = self.get(name, tile.file_bytes("fp32"))
+            what = "it is missing" if body is None else "its content doesn't match its digest"
+        except DiskFailed as error:  # such as a bad sector
+            body, what = None, f"it can't be read: {error.__cause__}"
+        if body is None or tile_digest(body) != stored.tiles[tile.number]:
+            body = self._restored(stored, tile)
+            if body is None or tile_digest(body) != stored.tiles[tile.number]:
+                raise TileDamaged(name, what)
+            log.warning("%s is damaged (%s), so its spare was used: check the disk", name, what)
+        return TileFile.read(body, tile)
+
+    def _restored(self, stored: Stored, tile: Tile) -> Body | None:
+        merger, spare = tile.owner(stored.num_spares), Spare()
+        others = [
+            other
+            for other in self.tiles
+            if other.owner(stored.num_spares) == merger and other is not tile
+        ]
+        names = [tile_name(stored.name, other.number) for other in others]
+        most_bytes = max(other.file_bytes("fp32") for other in self.tiles)
+        for name in (spare_name(stored.name, merger), *names):
+            body = self.get(name, most_bytes)
+            if not body:
+                return None
+            spare.add(as_uint8(body))
+        try:
+            codec = codec_in(bytes(spare.body[:HEADER_BYTES]))
+        except ValueError:  # a second file is damaged
+            return None
+        return spare.body[: file_bytes(codec, tile.size)]  # it is as long as the longest file
+
+    def values(self, chain: Chain, tile: Tile) -> Tensor:
+        """A tile's values in the newest version, zeros included."""
+        full, *increments = chain.needed
+        if tile.is_buffer and increments:
+            return self.file(chain.newest, tile).values()
+        values = self.file(full, tile).values()
+        for first in range(0, len(increments), INCREMENTS_AT_ONCE):
+            files = self.files(increments[first : first + INCREMENTS_AT_ONCE], tile)
+            FASTEST.add_(values, [(file, 1.0) for file in files])
+        return values
+
+    def files(self, increments: Sequence[Stored], tile: Tile) -> Iterator[TileFile]:
+        """The files that apply these increments. A buffer's files contain values rather than
+        changes, so only the newest is needed.
+        """
+        needed = increments[-1:] if tile.is_buffer else increments
+        return (self.file(increment, tile) for increment in needed)
+
+    def latest(self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False) -> Tensor:
+        """Like `values`. But if the files come from a merger, it adds up the increments for us.
+        With `in_bf16` it also rounds them, which halves the download.
+        """
+        needs_work = in_bf16 or len(chain.needed) > 1
+        if not (is_served and needs_work):
+            return self.values(chain, tile)
+        name = folded_name(chain.needed[-1].name, tile.number, in_bf16)
+        try:
+            return TileFile.read(self.get(name, tile.file_bytes("fp32")) or b"", tile).values()
+        except ValueError:
+            raise TileDamaged(name, "it is missing") from None
+
+
+class Download:
+    """Collects the cheapest files that give a reader a fragment's newest version. Call `read` for
+    every tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
+
+    `base` is the version that the reader has. Without one, `own` may give the exact files of the
+    values that the reader began with: sites that load the same pretrained model needn't download
+    it. `kept` gets each tile as it arrives. Pass it again to resume, even with a newer chain.
+    """
+
+    def __init__(
+        self,
+        chain: Chain,
+        tiles: Sequence[Tile],
+        base: Version | None,
+        own: Callable[[], Sequence[TileFile]] | None = None,
+        is_served: bool = False,
+        kept: Arrivals | None = None,
+    ) -> None:
+        self._chain, self._tiles, self._is_served = chain, tiles, is_served
+        self._checksums = base.checksums if base else {}
+        self._kept = {} if kept is None else kept
+        if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
+            raise CopyDiffers(
+                f"this machine's copy of version {chain.full.version} differs from the run's, so "
+                "it is downloaded again. If this repeats, test this machine's memory"
+            )
+        if base is not None and chain.after(base.version) is not None:
+            if self._increments_after(base) is None:
+                raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
+            for tile in tiles:
+                self._kept.setdefault(tile.number, (base, TileUpdate()))
+        has_nothing = base is None and not self._kept
+        if own is not None and has_nothing and self._is_cheap(0):
+            self._start_from(own())
+
+    def _start_from(self, own: Sequence[TileFile]) -> None:
+        """Keep the reader's own tiles if they are those of version 0."""
+        full, digests = self._chain.full, [tile_digest(file.body) for file in own]
+        # After a snapshot the chain no longer lists version 0. But only its true digests lead to
+        # the newest version's.
+        expected = full.tiles if full.version == 0 else digests
+        first = Version(0, version_digest("", expected))
+        if self._increments_after(first) is None:
+            return
+        for number, file in enumerate(own):
+            if digests[number] == expected[number]:
+                self._kept[number] = (first, TileUpdate(file))
+
+    def _increments_after(self, start: Version) -> Sequence[Stored] | None:
+        """The increments up to the newest version. None if they are gone, or don't lead there."""
+        increments = self._chain.after(start.version)
+        if increments is None:
+            return None
+        digest = start.digest
+        for increment in increments:
+            digest = version_digest(digest, increment.tiles)
+        return increments if digest == self._chain.newest.digest else None
+
+    def _is_cheap(self, version: int) -> bool:
+        """Whether the increments from a version take fewer bytes than a full copy. A few always
+        count as cheaper: a merger would have to compute that copy.
+        """
+        increments = self._chain.after(version)
+        if increments is None:
+            return False
+        if len(increments) <= FEW_INCREMENTS:
+            return True
+        num_bytes = sum(increment.num_bytes for increment in increments)
+        return num_bytes <= self._full_bytes(may_fold=self._is_served)
+
+    def _full_bytes(self, may_fold: bool) -> int:
+        """The bytes for all values: as they are stored, or added up in one file for each tile."""
+        stored = sum(stored.num_bytes for stored in self._chain.needed)
+        return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
+
+    def read(self, reader: TileReader, number: int) -> None:
+        """Read one tile."""
+        update = self._update_of(reader, self._tiles[number])
+        self._kept[number] = (Version(self._chain.version, self._chain.newest.digest), update)
+
+    def _update_of(self, reader: TileReader, tile: Tile) -> TileUpdate:
+        chain = self._chain
+        start, update = self._kept.get(tile.number, (None, TileUpdate()))
+        increments = None
+        if start is not None and self._is_cheap(start.version):
+            increments = self._increments_after(start)
+        if increments is None:  # start from a full copy
+            if self._full_bytes(may_fold=True) < self._full_bytes(may_fold=False):
+                values = reader.latest(chain, tile, self._is_served)  # that takes less memory too
+                return TileUpdate(TileFile.of("fp32", values))
+            update, increments = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
+        files = tuple(reader.files(increments, tile))
+        if tile.is_buffer and files:
+            return TileUpdate(full=files[0])
+        return update.then(TileUpdate(increments=files))
+
+    def result(self) -> Update:
+        """All tiles."""
+        newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
+        assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
+        tiles = [found for _, found in kept]
+        full = self._chain.full
+        expected = full.checksum if full.version == newest.version else None
+        return Update(newest.version, newest.digest, tiles, expected, checksums=self._checksums)
+
+
+class Spare:
+    """The XOR of some files. Shorter ones count as filled up with zeros."""
+
+    def __init__(self) -> None:
+        self._raw = torch.zeros(0, dtype=torch.uint8)
+
+    def add(self, raw: Tensor) -> None:
+        """Include a file's bytes."""
+        if len(raw) > len(self._raw):
+            raw, self._raw = self._raw, raw.clone()
+        self._raw[: len(raw)] ^= raw
+
+    @property
+    def body(self) -> memoryview:
+        return byte_view(self._raw)
+
+
+class TileWriter:
+    """Writes one merger's tiles of a version, from any threads. Raises StoreError."""
+
+    def __init__(self, blobs: Blobs, name: str) -> None:
+        self._blobs, self._name = blobs, name
+        self._spare, self._lock = Spare(), threading.Lock()
+        self.saved: dict[int, Saved] = {}
+        """The tiles that were written so far."""
+        self.increments: dict[str, TileFile] = {}
+        """The increments that were written, by name."""
+
+    def increment(self, tile: Tile, increment: Measured) -> None:
+        """Write a tile's increment."""
+        name = tile_name(self._name, tile.number)
+        self._create(name, increment.file.body)
+        self.increments[name] = increment.file
+        self._note(tile, increment)
+
+    def full(self, tile: Tile, file: TileFile) -> None:
+        """Write all values of a tile. If it was written before, the first file stays."""
+        if tile.number in self.saved:
+            return
+        self._create(tile_name(self._name, tile.number), file.body)
+        values = file.values()
+        varied = []
+        for span in tile.spans:
+            lowest, highest = values[span.in_tile].aminmax()
+            if is_varied(float(lowest), float(highest)):
+                varied.append(span.piece.name)
+        self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), tuple(varied))
+
+    def _create(self, name: str, body: memoryview) -> None:
+        # After a part of the log was lost, the next owner uses the same names as the lost one.
+        if not self._blobs.create(name, body) and self._blobs.get(name) != bytes(body):
+            raise StoreError(f"{name} is left over from an earlier attempt: try again")
+
+    def _note(
+        self, tile: Tile, new: Measured, bit_sum: int = 0, varied: tuple[str, ...] = ()
+    ) -> None:
+        digest = tile_digest(new.file.body)
+        squares = 0.0 if tile.is_buffer else fsum(new.squares)
+        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), bit_sum, varied)
+        with self._lock:
+            if tile.number not in self.saved:  # adding it twice would remove it from the spare
+                self._spare.add(new.file.raw)
+                self.saved[tile.number] = saved  # last, since `finish` may follow at once
+
+    def finish(self, merger: int) -> Saved:
+        """Write the spare, once all tiles are written."""
+        if self.saved:
+            self._create(spare_name(self._name, merger), self._spare.body)
+        return sum(self.saved.values(), Saved())
+
+
+def write_full(
+    blobs: Blobs, name: str, tiles: Sequence[Tile], values_of: Callable[[Tile], Tensor]
+) -> Saved:
+    """Write a full copy of a fragment without any mergers."""
+    writer = TileWriter(blobs, name)
+    for tile in tiles:
+        writer.full(tile, TileFile.exact(values_of(tile)))
+    return writer.finish(0)

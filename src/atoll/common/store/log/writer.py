@@ -1,0 +1,107 @@
+"""Starts or takes over a run, and writes its log. The package's docstring says why this is safe."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.listing import own_names
+from atoll.common.store.log import Fenced, RunExists
+from atoll.common.store.log.entries import (
+    Begun,
+    Entry,
+    Fact,
+    Owner,
+    Usage,
+    decoded,
+    entry_name,
+    number_in,
+    seal,
+    unseal,
+)
+from atoll.common.store.log.reader import LOG, Cursor, Recovered, read_run
+from atoll.common.store.log.snapshots import SNAPSHOTS
+
+TRIES = 30
+COLLISION_S = 0.1
+"""How long to wait if a name is taken but its file isn't visible yet: it may be mid-write."""
+
+
+class Writer:
+    """Adds entries, one after another. Only one thread may use it.
+
+    If two entries were written at once and only the second succeeded, the log would have a gap.
+    """
+
+    def __init__(
+        self, blobs: Blobs, end: Cursor, owners: tuple[int, ...], is_rollback: bool
+    ) -> None:
+        self.owner = Owner(socket.gethostname(), os.getpid(), secrets.token_hex(8), is_rollback)
+        self.epoch = end.epoch + 1
+        self.owners = (*owners, end.number + 1)
+        """The first entry of each earlier owner, and of this one."""
+        self.number = end.number
+        """The number of the last entry."""
+        self.digest = end.digest
+        self._blobs = blobs
+
+    def append(self, facts: Sequence[Fact], usage: Usage | None = None) -> None:
+        """Write the next entry. After this, its facts can be announced.
+
+        Raises `Fenced` if another process has taken over the run. After other errors, try again
+        with the same arguments.
+        """
+        entry = Entry(self.digest, self.epoch, self.owner, tuple(facts), usage=usage)
+        name = entry_name(self.number + 1)
+        digest, body = seal(entry)
+        while not self._blobs.create(name, body):
+            found = self._blobs.get(name)
+            if found == body:
+                break  # an earlier attempt succeeded, but its response was lost
+            if found is not None:
+                won = decoded(name, unseal(name, found)[1], Entry)
+                raise Fenced(f"{won.owner}, epoch {won.epoch}", won.owner.is_rollback)
+            time.sleep(COLLISION_S)
+        self.number, self.digest = self.number + 1, digest
+
+
+def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
+    """Write the first entry of a new run."""
+    writer = Writer(blobs, Cursor(blobs), owners=(), is_rollback=False)
+    try:
+        writer.append([Begun(run, numbers)])
+    except Fenced as error:
+        raise RunExists(f"run {run!r} already exists: {error}") from error
+    return writer
+
+
+def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer:
+    """Take over a run that has been read in full. The old owner notices on its next write.
+
+    Raises `Fenced` if another process has written an entry since the run was read.
+    """
+    writer = Writer(blobs, run.end, run.owners, is_rollback)
+    writer.append([])
+    # That number may have been free only because its entry was deleted while we were frozen.
+    later = own_names(blobs, LOG, after=entry_name(writer.number))
+    snapshots = own_names(blobs, SNAPSHOTS)
+    if later or (snapshots and number_in(snapshots[-1]) > run.end.number):
+        raise Fenced("another process has written to the log since this one read it")
+    return writer
+
+
+def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
+    """Take over a run whose syncer may be running. The syncer may write the next entry first, so
+    try several times.
+    """
+    for _ in range(TRIES):
+        with suppress(Fenced):
+            return take_over(blobs, read_run(blobs), is_rollback)
+    raise StoreError("can't take the run over while its syncer keeps writing: stop it, then retry")

@@ -1,0 +1,1 @@
+"""The method: rounds, quorum, timing and weights."""

@@ -1,0 +1,743 @@
+"""The rounds of each fragment at the syncer: call it, collect pseudo-gradients, merge them, publish
+the result.
+
+    at rest          until the fragment is due. Then a round begins       `call_due`
+    a round is open  until enough have arrived, or its deadline passes    `_close_if_over`
+    merging          until the new version is on disk. Then publish it    `merged`
+    at rest          with the new version
+
+Each fragment goes through these stages independently.
+
+**A late pseudo-gradient isn't lost.** An example: a, b and c are called for round 12. The round
+closes without c, so version 5 has the work of a and b. A moment later, c's pseudo-gradient 30
+arrives. It is kept as a *fallback*, and then
+
+    round 13 closes with nothing new from c   number 30 is merged with the others' pseudo-gradients
+    or c sends number 31 for round 13         31 has all the work of 30, which is dropped as
+                                              "replaced"
+
+**Whether a pseudo-gradient may be merged** (`admission.py`) is checked three times: when the
+learner announces it (to avoid a wasted upload), when it arrives, and when its round closes. New
+versions can change the answer in between.
+
+**At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
+`final`, and no longer changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from atoll.core import effects as fx
+from atoll.core import events as ev
+from atoll.core.arithmetic import median, smooth
+from atoll.core.backoff import next_pause_s
+from atoll.core.events import NEVER
+from atoll.core.ids import Mark, PseudoGradient
+from atoll.core.messages import WANTED
+from atoll.core.method import ending, guests, timing
+from atoll.core.method.admission import refusal
+from atoll.core.method.journal import Journal
+from atoll.core.method.news import fates_of
+from atoll.core.method.quorum import ABANDONED, THIN, Round
+from atoll.core.method.roster import LIVE, Member
+from atoll.core.method.state import FINISHING, TRAINING, Fragment, SyncerState
+from atoll.core.method.weights import (
+    capped_sum,
+    usual_step,
+    weight_of,
+    why_implausible,
+    with_room_left,
+)
+from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.causes import OUTLIER, sentence
+from atoll.core.syncer.status import awaited
+from atoll.core.workload import ledger, loops, progress, shares
+
+CALLS_REMEMBERED = 8
+"""Call times to keep. A pseudo-gradient that is several rounds late still shows how long its
+learner takes.
+"""
+INTERVALS_REMEMBERED = 3
+"""A fragment's limits use the longest of this many sync intervals, because a pseudo-gradient may be
+a round late.
+"""
+MERGES_REMEMBERED = 3
+RECENT_VERSIONS = 3
+"""A learner whose last merge is more than this many versions ago isn't expected to send work."""
+SENDERS_LEFT = Reason("early", "the sites that sent it have left")
+EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
+
+
+def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
+    """Whether any of the learner's work was merged into this fragment recently."""
+    mark = fragment.marks.get(member.name)
+    return fragment.version - (mark.version if mark else 0) <= RECENT_VERSIONS
+
+
+def _is_waited_for(fragment: Fragment, member: Member) -> bool:
+    """Whether a round waits for this learner: it does if the learner was merged recently, or is too
+    new to have had a chance.
+
+    Only a name that the run hasn't seen before counts as new. A site that was gone must first be
+    merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
+    every round.
+    """
+    calls = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
+    is_new = len(calls) <= RECENT_VERSIONS
+    return is_new or _was_merged_lately(fragment, member)
+
+
+class Rounds:
+    """Opens and closes the rounds of all fragments, and keeps track of what was merged."""
+
+    def __init__(
+        self, settings: ProtocolSettings, run: RunSettings, state: SyncerState, out: Journal
+    ):
+        self.settings = settings
+        self.run = run
+        self.state = state
+        self.out = out
+
+    @property
+    def _now(self) -> float:
+        return self.state.now_s
+
+    def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
+        """Mark a fragment as changed. No other code does this. The named learners get news at the
+        end of the event (`SyncerCore._send_news`).
+        """
+        fragment.changed = self.state.number
+        self.out.notify(names)
+
+    # ------------------------------------------------------------ due, and called
+
+    def call_due(self) -> None:
+        """Call every fragment that may be called now."""
+        self.state.call_at_s = NEVER
+        if self.state.phase != TRAINING:
+            return
+        blocked = [
+            not fragment.at_rest or fragment.version < 0 for fragment in self.state.fragments
+        ]
+        while (index := self.state.schedule.pick(self._needed(), blocked)) is not None:
+            call_at_s = timing.next_call_s(self.state, self.settings)
+            if self._now < call_at_s:
+                self.state.call_at_s = call_at_s
+                return
+            blocked[index] = True
+            self._call(self.state.fragments[index])
+
+    def _call(self, fragment: Fragment) -> None:
+        state = self.state
+        state.usual_step = usual_step(state.trusted_live())
+        self._note_call(fragment)
+        intervals = [*fragment.needed_intervals, state.interval.steps]
+        fragment.needed_intervals = intervals[-INTERVALS_REMEMBERED:]
+        fragment.round = round = timing.new_round(state, self.settings, fragment.round_number)
+        for member in state.trusted_live():
+            self._expect(round, fragment.number, member)
+        self._recount(fragment)
+        sync_interval = timing.interval_steps(self.settings, fragment, round.tau)
+        state.schedule.called(fragment.number, sync_interval)
+        self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
+
+    def _note_call(self, fragment: Fragment) -> None:
+        fragment.round_number += 1
+        self.state.called_s = self._now
+        fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
+
+    def _expect(self, round: Round, index: int, member: Member) -> None:
+        """Call this learner, and expect all the tokens that it has trained since the last call."""
+        # Expect at least 1. Before the first reports every count is 0, and a single pseudo-gradient
+        # would complete the quorum.
+        round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
+        round.called_steps[member.name] = member.step
+        member.called_tokens[index] = member.tokens
+
+    def _needed(self) -> int:
+        """K, or the number of live learners if the run may continue with fewer."""
+        if self.settings.on_quorum_loss == "degrade":
+            return max(1, min(self.settings.quorum, self.state.schedule.num_counted))
+        return self.settings.quorum
+
+    # ------------------------------------------------------------ who is there
+
+    def presence_changed(self, member: Member) -> None:
+        """A member became live or stopped being live, so update which learners rounds wait for."""
+        is_live = member.state == LIVE and member.name not in self.state.guests
+        self.state.schedule.set_counts(member.name, is_live)
+        if is_live and member.step > 0:
+            self._call_late(member)
+        self.recount(member)
+        progress.recount(self.state, self.settings, self.run, member)
+
+    def _call_late(self, member: Member) -> None:
+        """Add a learner to the open rounds that began without it, and are short of learners."""
+        for fragment in self.state.fragments:
+            round = fragment.round
+            if round and member.name not in round.expected and round.enough_s == NEVER:
+                self._expect(round, fragment.number, member)
+                self.mark_changed(fragment, [member.name])
+
+    def drop_pseudo_gradients_of(self, name: str, code: str, sentence: str) -> None:
+        """A life was lost or replaced: drop its pseudo-gradients."""
+        for fragment in self.state.fragments:
+            pseudo_gradient = fragment.fallback.pop(name, None)
+            if fragment.round is not None:
+                pseudo_gradient = fragment.round.arrived.pop(name, pseudo_gradient)
+                fragment.round.expected.pop(name, None)
+            if pseudo_gradient is not None:
+                self._drop(pseudo_gradient, Reason(code, sentence))
+
+    def recount(self, changed: Member | None = None) -> None:
+        """Update which learners open rounds wait for, and whether there are enough."""
+        for fragment in self.state.fragments:
+            self._recount(fragment, changed)
+
+    def _recount(self, fragment: Fragment, changed: Member | None = None) -> None:
+        state, round = self.state, fragment.round
+        if round is None:
+            return
+
+        def is_waited(member: Member) -> bool:
+            if member.name in state.interval.too_slow:
+                return False
+            return member.state == LIVE and _is_waited_for(fragment, member)
+
+        if changed is not None:
+            # Only update this learner. With 512 learners, checking all of them takes 5 ms instead
+            # of 0.6. That delays reports, which makes more learners look busy, and each of those
+            # causes another check.
+            others = round.missing.keys() - {changed.name}
+            round.wait_for({*others, changed.name} if is_waited(changed) else others)
+        else:
+            round.wait_for({member.name for member in state.roster.live() if is_waited(member)})
+        self._update_quorum(round)
+
+    # ------------------------------------------------------------ what arrives
+
+    def check_pseudo_gradients(self, member: Member) -> None:
+        """Check the pseudo-gradients listed in a learner's report. Tell the learner immediately
+        which ones won't be merged, so that it stops sending them, and which ones to send again.
+        """
+        for fate in fates_of(self.state, self.settings, member):
+            self.out.notify([member.name])
+            if fate.code != WANTED:
+                self.state.fragments[fate.fragment].refused = fate.sentence
+
+    def arrived(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> None:
+        """A pseudo-gradient has arrived, from a learner that takes part or has just left."""
+        fragment, name = self.state.fragments[pseudo_gradient.fragment], member.name
+        if fragment.has(pseudo_gradient.id):
+            self.out.refuse(
+                name, "duplicate", f"pseudo-gradient {pseudo_gradient.id} has already arrived"
+            )
+            return
+        self._measure_arrival(fragment, pseudo_gradient, member)
+        # Keep only each learner's newest pseudo-gradient, because it contains the work of the
+        # earlier ones. It goes into the open round if it answers that round, and otherwise becomes
+        # the fallback.
+        open_round, kept = fragment.round, fragment.fallback
+        if open_round is not None and name in open_round.arrived:
+            kept = open_round.arrived
+        other = kept.get(name)
+        reason = self._refusal(pseudo_gradient, fragment)
+        if reason is None:
+            reason = why_implausible(pseudo_gradient, member, self.state.usual_step, self._now)
+        if reason is None and defect:
+            reason = Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
+        if reason is None and other is not None and other.id.number > pseudo_gradient.id.number:
+            reason = _replaced_by(other)
+        if reason is not None:
+            self._drop(pseudo_gradient, reason)
+            return
+        if other is not None:
+            self._drop(other, _replaced_by(pseudo_gradient))
+        if (
+            open_round is not None
+            and pseudo_gradient.call == open_round.number
+            and open_round.awaits(name)
+        ):
+            fragment.fallback.pop(name, None)
+            open_round.arrive(name, pseudo_gradient)
+            self._close_if_over(fragment)
+        else:
+            kept[name] = pseudo_gradient
+
+    def _measure_arrival(
+        self, fragment: Fragment, pseudo_gradient: PseudoGradient, member: Member
+    ) -> None:
+        """Measure how long this learner takes from call to arrival, even if the pseudo-gradient is
+        late or refused. This determines how long rounds wait. A call isn't measured if the learner
+        hadn't trained yet, because it was still downloading the model.
+        """
+        index = fragment.number
+        took_s = self._now - fragment.called_s(pseudo_gradient.call)
+        is_first = (
+            pseudo_gradient.id.incarnation == member.incarnation
+            and pseudo_gradient.call > member.answered[index]
+        )
+        if is_first and took_s >= 0:
+            member.answered[index] = pseudo_gradient.call
+            if member.called_tokens[index] > 0:
+                member.arrive_s = smooth(member.arrive_s, took_s)
+
+    def _refusal(self, pseudo_gradient: PseudoGradient, fragment: Fragment) -> Reason | None:
+        member = self.state.roster.members.get(pseudo_gradient.id.learner)
+        if member is None:
+            return Reason(LIFE_OVER, f"{pseudo_gradient.id.learner} is no longer in the run")
+        return refusal(pseudo_gradient, fragment, member, self.settings)
+
+    # ------------------------------------------------------------ closing rounds
+
+    def close_and_call(self) -> None:
+        """Close the rounds that are over, and call the fragments that are due."""
+        for fragment in self.state.fragments:
+            self._close_if_over(fragment)
+        self.call_due()
+
+    def _update_quorum(self, round: Round) -> None:
+        needed = self._needed()
+        if self.settings.on_quorum_loss == "degrade":  # some may have joined since the call
+            needed = max(1, min(needed, len(round.expected)))
+        round.update_quorum(needed, self.settings.min_token_share, self._now)
+
+    def _close_if_over(self, fragment: Fragment) -> None:
+        round = fragment.round
+        if round is None:
+            return
+        had_quorum = round.quorum_s < NEVER
+        self._update_quorum(round)
+        if not had_quorum and round.quorum_s < NEVER:
+            waited_s = self._now - round.called_s
+            self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
+        if self._now >= round.deadline_s and round.is_early(self.state.roster.members):
+            round.deadline_s = self._now + self.settings.beat_s
+        if self._now < round.over_s():
+            return
+        reason = round.why(self._now)
+        if reason.code != ABANDONED:
+            fragment.round = None
+            self._close(fragment, round, reason)
+        elif not self._merge_what_is_here(fragment, EXPIRED):
+            self._abandon(fragment, round, reason)
+
+    def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
+        """End a round without a merge. Its pseudo-gradients wait for the next round."""
+        fragment.round = None
+        fragment.fallback.update(round.arrived)
+        self.state.tally.abandoned += 1
+        missing = f"; missing: {awaited(round)}" if round.missing else ""
+        self.out.note(reason.code, reason.sentence + missing)
+
+    def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
+        """Order the merge of a round's pseudo-gradients and the fragment's fallbacks."""
+        assert fragment.merge is None, "a round and a merge at once"
+        self._drop_outdated(fragment)
+        pseudo_gradients = round.arrived | fragment.fallback
+        fragment.fallback, fragment.closed_s = {}, self._now
+        self._tally_round(round, pseudo_gradients)
+        counted = guests.counted(self.state, fragment, pseudo_gradients)
+        terms = guests.terms(self.state, self.settings, fragment, pseudo_gradients, counted)
+        if shares.sharing(self.state, self.run):
+            scaled, leads = shares.counted(self.state, self.settings, self.run, fragment, terms)
+        else:
+            scaled = with_room_left(terms, self._weight_to_come(fragment, pseudo_gradients))
+            leads = ()
+        scaled, tokens, spent = self._credited(fragment, counted, scaled)
+        fragment.merge = fx.Merge(
+            fragment=fragment.number,
+            version=fragment.version + 1,
+            round=round.number,
+            terms=scaled,
+            merged_tokens=tokens,
+            reason=reason,
+            spent=spent,
+            leads=leads,
+            coding=self.state.interval.down_coding,
+        )
+        self.out.add(fragment.merge)
+
+    def _tally_round(self, round: Round, pseudo_gradients: dict[str, PseudoGradient]) -> None:
+        """Update the statistics. No decision depends on them."""
+        tally, members = self.state.tally, self.state.roster.members
+        live = [name for name in round.expected if name in members and members[name].state == LIVE]
+        tally.learners_live += len({*live, *pseudo_gradients})
+        if round.quorum_s < NEVER:
+            tally.grace_s += round.grace_s
+            tally.waited_s += self._now - round.quorum_s
+
+    def _credited(
+        self,
+        fragment: Fragment,
+        pseudo_gradients: dict[str, PseudoGradient],
+        terms: Iterable[fx.MergeTerm],
+    ) -> tuple[tuple[fx.MergeTerm, ...], int, int]:
+        """The terms with their credits, and the fragment's merged tokens and spent budget once they
+        are merged.
+        """
+        tokens, spent = fragment.merged_tokens, fragment.spent
+        usual, credited = self.state.usual_step.tokens, []
+        for term in terms:
+            name = term.learner
+            member, pseudo_gradient = self.state.roster.members[name], pseudo_gradients[name]
+            # Bad work is only detected during the merge, after its tokens have been counted. To
+            # make up for that, the learner's next pseudo-gradient isn't counted. Otherwise one
+            # broken or lying learner out of eight would use up an eighth of the budget.
+            if member.outliers:
+                credited.append(replace(term, credit=fx.Credit(0, 0.0)))
+                continue
+            # Until a learner has had work merged that agrees with the others' work, its tokens per
+            # step are capped at the usual number. Otherwise it could end the run early.
+            num_tokens = pseudo_gradient.tokens
+            if (
+                member.has_stopped
+                and pseudo_gradient.at_step == member.step
+                and name not in self.state.guests
+            ):
+                # Several processes only add up a step's tokens after they have cut.
+                num_tokens = max(num_tokens, member.tokens - pseudo_gradient.first_token)
+            if usual and not member.step_tokens:
+                num_tokens = min(num_tokens, round(usual * pseudo_gradient.steps))
+            if term.counts:
+                tokens = capped_sum(tokens, num_tokens)
+            credit = None
+            if name in self.state.sites and name not in self.state.guests:
+                credit = loops.credit_for(self.state, member, pseudo_gradient)
+                work = term.counts * (credit.work if self.run.unit == "steps" else num_tokens)
+                credit, spent = replace(credit, work=work), capped_sum(spent, round(work))
+            credited.append(replace(term, credit=credit))
+        return tuple(credited), tokens, spent
+
+    def _weight_to_come(
+        self, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
+    ) -> float:
+        """The weight of work that trusted learners will send for a later round.
+
+        For a learner with no merged work yet, tokens per step are capped at the usual number.
+        Otherwise it could claim many tokens, send nothing, and so scale down the others' work.
+        """
+        if self.settings.unmerged == "drop":
+            return 0.0
+        quorum_s, weight = timing.quorum_step_s(self.state, self.settings), 0.0
+        trusted = [each for name, each in pseudo_gradients.items() if name not in self.state.guests]
+        usual = self.state.usual_step.tokens or median(
+            [each.tokens / each.steps for each in trusted]
+        )
+        for member in self.state.trusted_live():
+            if (
+                _was_merged_lately(fragment, member)
+                and member.name not in pseudo_gradients
+                and member.step > 0
+                and not member.has_stopped
+            ):
+                # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
+                speed = quorum_s / max(quorum_s, member.step_s) if quorum_s > 0 else 1.0
+                steps = speed * self.settings.interval_steps(
+                    fragment.version, self.state.interval.steps
+                )
+                tokens = member.step_tokens or min(member.tokens / member.step, usual)
+                weight += weight_of(steps, tokens)
+        return weight
+
+    def merge_work_of(self, names: Iterable[str]) -> None:
+        """Merge the work of these departed learners now, if there are enough pseudo-gradients,
+        instead of waiting for a round to close.
+        """
+        for fragment in self.state.fragments:
+            if fragment.merge is None and any(fragment.pseudo_gradients_of(name) for name in names):
+                self._merge_what_is_here(fragment, SENDERS_LEFT)
+
+    def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
+        """Merge the pseudo-gradients that have arrived, without waiting. Returns False if there are
+        too few.
+        """
+        self._drop_outdated(fragment)
+        round = fragment.round
+        if round is None:  # only fallbacks are here, so make up a round that ends at once
+            round = Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
+        pseudo_gradients = round.arrived | fragment.fallback
+        if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._needed():
+            return False
+        fragment.round = None
+        self._close(fragment, round, reason)
+        return True
+
+    # ------------------------------------------------------------ merged
+
+    def merged(self, event: ev.Merged) -> None:
+        """A merge is on disk: publish it."""
+        merge = self._asked_for(event)
+        if merge is None:
+            return
+        fragment = self.state.fragments[merge.fragment]
+        self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
+        self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
+        self.state.is_new_model = event.is_new_model
+        fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
+        self._apply(merge, event.digest)
+        for term in merge.terms:
+            member = self.state.roster.present(term.learner)
+            if member is None:
+                continue
+            member.outliers = member.outliers + 1 if member.name in event.outliers else 0
+            if member.outliers:
+                member.step_tokens = 0.0  # cap its token claims again (`_credited`)
+            needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
+            member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
+        self._watch_shares(merge, event)
+        self._publish(fragment)
+        self._drop_outdated(fragment)
+        for term in merge.terms:
+            member = self.state.roster.members.get(term.learner)
+            if member is not None:
+                progress.recount(self.state, self.settings, self.run, member)
+        # Forget learners that are gone. Otherwise rented machines with new names would pile up.
+        members = self.state.roster.members
+        fragment.marks = {name: mark for name, mark in fragment.marks.items() if name in members}
+        self.call_due()
+
+    def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
+        """Look for signs of non-IID data, and note since when the model has been held."""
+        state, run = self.state, self.run
+        if shares.is_open(state, run):
+            sign = shares.watch(state, run, event.cosines)
+            if sign:
+                self.make_up_for_shares(sign)
+                self.out.note("non-iid", shares.choice(state, run))
+        is_held = not any(term.counts for term in merge.terms if not term.is_guest)
+        state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
+
+    def make_up_for_shares(self, why: str) -> None:
+        """Record why the data is non-IID, and lengthen the run if some of it is behind."""
+        state, before = self.state, self.state.length.total(self.run)
+        extra = shares.extra(state, self.settings, self.run)
+        if (why, extra) != (state.non_iid_why, state.length.extra):
+            fields = {"why": why, "extra": str(extra)}
+            self.out.record("non-iid", fields, Reason("non-iid", why), wait=False)
+        length = state.length.total(self.run)
+        if length != before:
+            shown = f"{state.length.in_config_steps(length, self.run):,} {self.run.unit}"
+            text = f"so that all data gets its share, the run now has {shown}"
+            self.out.note("length", text)
+
+    def merge_failed(self, event: ev.MergeFailed) -> None:
+        """A merge failed. Try again later, unless these pseudo-gradients can't be merged."""
+        merge = self._asked_for(event)
+        if merge is None:
+            return
+        fragment = self.state.fragments[merge.fragment]
+        if not event.final:
+            pause_s = next_pause_s(fragment.retry_pause_s, self.settings.retry_s)
+            fragment.retry_pause_s, fragment.retry_at_s = pause_s, self._now + pause_s
+            text = (
+                f"merging fragment {fragment.number} failed, retrying in {pause_s:g} s: "
+                f"{event.detail}"
+            )
+            self.out.note(event.code, text)
+            return
+        for term in merge.terms:
+            pseudo_gradient = term.pseudo_gradient
+            text = f"merging {pseudo_gradient.id} with others failed: {event.detail}"
+            self._drop(pseudo_gradient, Reason(event.code, text))
+        fragment.merge = None
+        self.state.tally.abandoned += 1
+        self.call_due()
+
+    def _asked_for(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
+        fragment = self.state.fragment(event.fragment)
+        merge = fragment.merge if fragment else None
+        if merge is None or merge.version != event.version:
+            self.out.refuse("driver", "unasked", f"no merge of {event.fragment} was asked for")
+            return None
+        return merge
+
+    def _apply(self, merge: fx.Merge, digest: str) -> None:
+        """A version is on disk: note which work it contains."""
+        fragment, tally = self.state.fragments[merge.fragment], self.state.tally
+        assert merge.version == fragment.version + 1, "versions rise by one"
+        fragment.version, fragment.digest = merge.version, digest
+        fragment.merged_tokens, fragment.spent = merge.merged_tokens, merge.spent
+        fragment.refused, fragment.leads = "", dict(merge.leads)
+        spent_before = self.state.spent
+        fragments, over_fragments = self.state.fragments, self.run.over_fragments
+        self.state.merged = over_fragments([other.merged_tokens for other in fragments])
+        self.state.spent = over_fragments([other.spent for other in fragments])
+        shares.tally(self.state, self.run, merge, spent_before)
+        ledger.tally(self.state, self.run, merge, spent_before)
+        for term in merge.terms:
+            pseudo_gradient = term.pseudo_gradient
+            name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation
+            fragment.marks[name] = Mark(incarnation, pseudo_gradient.id.number, merge.version)
+            member = self.state.roster.members.get(name)
+            if member is not None and member.incarnation == incarnation:
+                assert pseudo_gradient.end_token > member.through[fragment.number], (
+                    "work is counted once"
+                )
+                member.through[fragment.number] = pseudo_gradient.end_token
+                member.through_steps[fragment.number] = pseudo_gradient.at_step
+                member.counts = term.counts
+                member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
+                member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
+                member.merged_s = self._now
+                self.state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
+        if merge.terms:
+            tally.merges += 1
+            tally.solo += int(len(merge.terms) == 1)
+            tally.learners_merged += len(merge.terms)
+
+    # ------------------------------------------------------------ published
+
+    def initial_stored(self, fragment: Fragment, digest: str) -> None:
+        """Version 0 is on disk."""
+        if fragment.version < 0:
+            fragment.version, fragment.digest = 0, digest
+            self._publish(fragment)
+
+    def _publish(self, fragment: Fragment) -> None:
+        fragment.published_s = self._now
+        self.mark_changed(fragment, self.state.roster.members)  # their news has the version
+
+    # ------------------------------------------------------------ dropped
+
+    def _drop(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
+        dropped, fragment = self.state.tally.dropped, self.state.fragments[pseudo_gradient.fragment]
+        dropped[reason.code] = dropped.get(reason.code, 0) + 1
+        if self._refusal(pseudo_gradient, fragment) is None:
+            # Remember the drop, so that the same pseudo-gradient is refused if it is uploaded
+            # again.
+            member = self.state.roster.members[pseudo_gradient.id.learner]
+            member.dropped[fragment.number] = pseudo_gradient.id.number
+            member.dropped_why[fragment.number] = reason
+        if not fragment.has_merged(pseudo_gradient.id):
+            fragment.refused = reason.sentence
+        self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
+        self.out.notify([pseudo_gradient.id.learner])
+
+    def make_room(self) -> None:
+        """Drop the smallest fallback, a guest's if there is one. The next pseudo-gradient includes
+        its work.
+
+        At the end of a run there is no next pseudo-gradient. Then merge instead, unless a merge is
+        about to free some memory anyway.
+        """
+        if self.state.phase == FINISHING:
+            fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
+            is_merging = any(fragment.merge for fragment in self.state.fragments)
+            if is_merging or self._merge_what_is_here(fullest, ending.LAST_WORK):
+                return
+        waiting = [each for fragment in self.state.fragments for each in fragment.fallback.values()]
+        of_guests = [each for each in waiting if each.id.learner in self.state.guests]
+        if waiting:
+            pseudo_gradient = min(
+                of_guests or waiting, key=lambda each: (each.tokens, each.id.learner)
+            )
+            del self.state.fragments[pseudo_gradient.fragment].fallback[pseudo_gradient.id.learner]
+            self._drop(
+                pseudo_gradient,
+                Reason(
+                    "memory",
+                    f"no memory left for {pseudo_gradient.id}: give the syncer more memory",
+                ),
+            )
+
+    def _drop_outdated(self, fragment: Fragment) -> None:
+        """Drop fallbacks that can no longer be merged."""
+        for name, pseudo_gradient in sorted(fragment.fallback.items()):
+            why = self._refusal(pseudo_gradient, fragment)
+            if why is not None:
+                del fragment.fallback[name]
+                self._drop(pseudo_gradient, why)
+
+    # ------------------------------------------------------------ the last work
+
+    def stop_rounds(self) -> None:
+        """The run is ending. The pseudo-gradients of open rounds wait for the rest of the work."""
+        for fragment in self.state.fragments:
+            if fragment.round is not None:
+                fragment.fallback.update(fragment.round.arrived)
+                fragment.round = None
+        self.state.call_at_s = NEVER
+
+    def collect_last_work(self) -> None:
+        """After every event while the run is ending: call, merge and close fragments."""
+        state = self.state
+        while True:
+            for fragment in state.fragments:
+                is_open = fragment.in_last_round and not fragment.final and fragment.merge is None
+                if is_open and not ending.awaited(state, self.settings, self.run, fragment):
+                    self._merge_or_finalize(fragment)
+            fragments = ending.next_to_call(state)
+            if not fragments:
+                return
+            for fragment in fragments:
+                self._note_call(fragment)
+                fragment.in_last_round = True
+                self.mark_changed(fragment, state.roster.members)
+
+    def _merge_or_finalize(self, fragment: Fragment) -> None:
+        """Nobody is awaited any more. A site that is too slow doesn't get a merge of its own, which
+        would only delay the end.
+        """
+        is_worth_it = any(name not in self.state.interval.too_slow for name in fragment.fallback)
+        if is_worth_it and self._merge_what_is_here(fragment, ending.LAST_WORK):
+            return
+        for _, pseudo_gradient in sorted(fragment.fallback.items()):
+            self._drop(pseudo_gradient, Reason("closed", "the fragment has had its last merge"))
+        fragment.fallback.clear()
+        fragment.final = True
+
+    # ------------------------------------------------------------ time, and restarts
+
+    def next_deadline_s(self) -> float:
+        """When to check again."""
+        deadlines_s = [
+            fragment.round.over_s() if fragment.round else fragment.retry_at_s
+            for fragment in self.state.fragments
+        ]
+        return min(*deadlines_s, self.state.call_at_s)
+
+    def tick(self) -> None:
+        """Retry failed merges, and close rounds that have timed out."""
+        for fragment in self.state.fragments:
+            if fragment.retry_at_s <= self._now and fragment.merge is not None:
+                fragment.retry_at_s = NEVER
+                self.out.add(fragment.merge)
+        self.close_and_call()
+
+    def recovered(self, event: ev.MergeRecovered) -> None:
+        """A version was read back from the log."""
+        merge = event.merge
+        fragment = self.state.fragments[merge.fragment]
+        if merge.version <= fragment.version:
+            return
+        self._apply(merge, event.digest)
+        for term in merge.terms:
+            member = self.state.roster.current(term.learner, term.pseudo_gradient.id.incarnation)
+            if member is not None and term.credit is not None:
+                loops.recall(member, term.pseudo_gradient.at_step, term.credit)
+        if merge.is_rollback:
+            self.state.rolled_back()
+        if merge.version > 0:
+            # The log doesn't say how many learners were live, so count the ones that were merged.
+            self.state.tally.learners_live += len(merge.terms)
+            # tau isn't in the log either, so the next call may come a little early (see `_call`).
+            sync_interval = self.settings.interval_steps(merge.version - 1)
+            self.state.schedule.recovered(merge.fragment, sync_interval)
+        fragment.round_number = max(fragment.round_number, merge.round)
+
+    def restarted(self) -> None:
+        """The syncer restarted. Learners may have seen rounds that began after the snapshot, and
+        would ignore calls with lower numbers. So each epoch's round numbers start about a million
+        above the previous epoch's.
+        """
+        self.state.schedule.restarted()
+        for fragment in self.state.fragments:
+            fragment.round_number = max(fragment.round_number, self.state.epoch << 20)
+
+
+def _replaced_by(pseudo_gradient: PseudoGradient) -> Reason:
+    return Reason("replaced", f"the newer pseudo-gradient {pseudo_gradient.id} has the same work")

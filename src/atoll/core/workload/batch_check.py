@@ -1,0 +1,86 @@
+"""Sites mustn't train on the same batches. This compares what their models have received.
+
+Each trusted site sends checksums of a few samples of its inputs (`learner/adapter/inputs.py`). All
+sites take their samples at the same places, counted in batches since they joined:
+
+    sample   a      b      c
+    0        3f1c   b702            a and b differ: the check has passed once
+    16       90aa   41d9
+    0                      3f1c     c has joined, and reads what a read. Only c is stopped
+
+If the very first comparison fails, all sites are stopped, because that only costs a minute. The
+check can't see through noise or augmentation, or compare batches of different sizes. So a passed
+comparison only shows that two sites' inputs weren't identical.
+"""
+
+from __future__ import annotations
+
+from atoll.core.arithmetic import total
+from atoll.core.method.roster import Member
+from atoll.core.method.state import SyncerState
+from atoll.core.reasons import Reason
+from atoll.core.syncer.causes import enumerated
+
+MOST_SAMPLES = 64
+"""A site's samples become rarer and rarer, so no run has more."""
+SAME_BATCHES = (
+    "{} and {} train on the same batches, in an order that Atoll can't change. Give each site its "
+    "own files, or its own seed if it shuffles: {{site}} in the command becomes the site's name, "
+    "and a site can add words, as in --site 'here --seed 2'. To go on regardless, set "
+    "allow_duplicate_work = true under [run], and restart the syncer"
+)
+
+
+def note(state: SyncerState, member: Member) -> Member | None:
+    """Take in a learner's newest report. Returns a site that has trained on the same batches."""
+    site, received = state.sites.get(member.name), member.said.received
+    if site is None:  # a guest could lie to get a trusted site stopped
+        return None
+    site.process_rows = received.rows
+    site.process_tokens = member.said.tokens_before + member.tokens
+    is_new = received.checksum and received.sample not in member.samples
+    if not is_new or len(member.samples) >= MOST_SAMPLES:
+        return None
+    is_of_earlier_life = member.said.steps_before > 0 and not member.samples
+    member.samples[received.sample] = "" if is_of_earlier_life else received.checksum
+    # Slices may overlap on purpose. And when a life ends, its batches are dealt to other sites.
+    if state.loops.have_overlapped or is_of_earlier_life:
+        return None
+    others = [other for other in state.trusted() if other is not member]
+    salt = _salt_of(received.checksum)
+    others = [other for other in others if _salt_of(other.samples.get(received.sample, "")) == salt]
+    for other in others:
+        if other.samples[received.sample] == received.checksum:
+            return other
+    state.tally.compared += len(others)
+    return None
+
+
+def _salt_of(checksum: str) -> str | None:
+    """Samples with different salts always differ, which shows nothing
+    (`learner/adapter/inputs.py`).
+    """
+    return checksum.rpartition("-")[0] if checksum else None
+
+
+def same_batches(one: Member, other: Member) -> Reason:
+    """Why one of these sites is stopped."""
+    return Reason("same_batches", SAME_BATCHES.format(*sorted([one.name, other.name])))
+
+
+def trained_tokens(state: SyncerState) -> int:
+    """All that was trained, also while a site was cut off for so long that its life ended."""
+    sites = state.sites.values()
+    return max(state.trained, total(site.earlier_tokens + site.process_tokens for site in sites))
+
+
+def findings(state: SyncerState) -> list[str]:
+    """What was observed, for people."""
+    rows = {name: site.earlier_rows + site.process_rows for name, site in state.sites.items()}
+    counts = [f"{count:,} rows at {name}" for name, count in sorted(rows.items()) if count]
+    lines = [f"the model has received {enumerated(counts)}"] if counts else []
+    if count := state.tally.compared:
+        lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
+    elif len(rows) > 1:
+        lines.append("whether the sites' batches differ is unknown: none could be compared")
+    return lines

@@ -1,0 +1,131 @@
+"""When a run ends, and how: complete, suspended or incomplete. docs/contract.md has the promises.
+
+Anything may make a run *begin* to end. After the last merge, only the count decides (`ledger.py`):
+
+    it began to end because                        enough is merged   otherwise
+    trained        all is trained                  complete           it trains on: work was lost
+    stopped        `atoll down`, or a limit        complete           incomplete
+    nobody_left    all have finished or given up   complete           suspended
+    site_missing   sites have waited for another   complete           suspended
+    stalled        no site's work counts           complete           suspended
+
+Starting the sites again continues a suspended run. So if that can't help, because all loops have
+ended and no seat owes work, the run is incomplete instead.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from atoll.core.events import NEVER
+from atoll.core.method.roster import AWAY
+from atoll.core.method.stalls import duration
+from atoll.core.method.state import Outcome, Stop, SyncerState
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.syncer.causes import enumerated
+from atoll.core.workload import ledger, loops, shares
+
+ALL_TRAINED = "the run's data is trained"
+ALL_FINISHED = "the training loops have ended by themselves"
+TO_CONTINUE = "To continue, restart the sites"
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """`why` is for people. For a suspended run, it ends with what to do."""
+
+    outcome: Outcome
+    why: str
+
+
+def why_stop(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
+    """Why the run has to begin to end now, if it has to. This keeps `idle_since_s` up to date."""
+    if state.is_trained:
+        return Stop("trained", ALL_TRAINED)
+    has_ended = any(seat.end for seat in state.seats.taken.values())
+    is_held = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
+    is_waiting = has_ended or is_held or any(map(state.roster.present, state.resting))
+    # These could add to the model, though perhaps only once their links are back.
+    able = [each for each in state.trusted() if not (is_held or each.name in state.resting)]
+    is_adding = any(member.state != AWAY for member in able)
+    is_going = is_adding or not (is_waiting or state.given_up)
+    if is_going or shares.is_half_reached(state, settings, run):
+        state.idle_since_s = NEVER
+        return None
+    if not able and ledger.is_enough(state, settings, run, is_final=False):
+        return Stop("trained", ALL_FINISHED if has_ended else ALL_TRAINED)
+    awaited = _awaited(state, settings, run, is_held) or [member.name for member in able]
+    if not awaited:
+        if names := sorted(state.given_up):
+            return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
+        return Stop("nobody_left", ALL_FINISHED)
+    state.idle_since_s = min(state.idle_since_s, state.now_s) if is_waiting else NEVER
+    if state.now_s < state.idle_since_s + run.max_held_s:
+        return None
+    waited = duration(run.max_held_s)
+    return Stop("site_missing", f"it has waited {waited} for {enumerated(awaited)}")
+
+
+def awaited_now(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """The sites that the others are waiting for, while none adds to the model."""
+    if state.idle_since_s == NEVER:
+        return []
+    return _awaited(state, settings, run, is_held=state.held_since_s != NEVER)
+
+
+def _awaited(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings, is_held: bool
+) -> list[str]:
+    """The sites that aren't here, but may still come and train."""
+    holders = [seat.site for seat in state.seats.taken.values() if seat.site]
+    missing = [name for name in state.missing if name not in state.guests]
+    names = []
+    for name in dict.fromkeys([*holders, *missing, *state.listed, *state.unseen(settings.M)]):
+        member, site = state.roster.present(name), state.sites.get(name)
+        is_here = member is not None and member.state != AWAY
+        is_done = name in state.given_up or (site is not None and site.has_finished)
+        if not (is_here or is_done):
+            names.append(name)
+    if not is_held:
+        return names
+    # Sites with the same data as those that are here wouldn't end a hold.
+    absent = shares.absent(state, settings, run)
+    return [name for name in names if name not in state.sites or name in absent]
+
+
+def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
+    """When sites that wait for another are sent home."""
+    until_s = state.idle_since_s + run.max_held_s
+    return until_s if until_s > state.now_s else NEVER
+
+
+def judge(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Ending | None:
+    """How the run ends, now that all work is merged. None if it has to train on."""
+    stop = state.stop
+    assert stop is not None, "a run only ends for a reason"
+    if ledger.is_enough(state, settings, run, is_final=True):
+        return Ending("complete", stop.why if stop.cause in ("trained", "stopped") else ALL_TRAINED)
+    match stop.cause:
+        case "stopped":
+            return Ending("incomplete", stop.why)
+        case "trained" if state.spent > state.retried_at:
+            return None
+        case "trained":
+            why = "the sites' last work doesn't reach the model. Check their links"
+            return Ending("suspended", f"{why}. {TO_CONTINUE}")
+        case "nobody_left" if state.given_up:
+            return Ending(
+                "suspended", f"{stop.why}. Fix the error that its log shows. {TO_CONTINUE}"
+            )
+        case "nobody_left" if not loops.kind_of(state, run):
+            return Ending("incomplete", f"{stop.why}, before the run's length was trained")
+        case "nobody_left" if not loops.open_seats(state, settings, run):
+            return Ending("incomplete", f"{stop.why}, but some of their work isn't in the model")
+        case "nobody_left":
+            why = f"{stop.why}, but some of their work is undone, or isn't in the model"
+            return Ending("suspended", f"{why}. {TO_CONTINUE}")
+        case "site_missing":
+            fix = "If it may take longer to come, raise max_held_s under [run]"
+            return Ending("suspended", f"{stop.why}. {fix}. {TO_CONTINUE}")
+        case "stalled":
+            return Ending("suspended", f"{stop.why}. {TO_CONTINUE}")

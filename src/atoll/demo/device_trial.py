@@ -1,0 +1,301 @@
+"""What `atoll doctor --device` runs: a small real run with the device, and a timing of each stage.
+
+Under torchrun, all processes call these functions, and together they are one site. The other site
+is a child process on the CPU: `python -m atoll.demo.device_trial INVITE`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import IO
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+
+from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.learner.distributed.devices import has_streams
+from atoll.learner.distributed.operations import CutJob, InstallJob, Job, Jobs
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.setup import jobs_for
+from atoll.learner.distributed.weights import Weights, reshard
+from atoll.learner.driver import Channel
+from atoll.learner.join import join
+from atoll.learner.learner import Learner
+from atoll.learner.site_options import SiteOptions
+from atoll.tensors import Layout
+from atoll.tensors.describe import is_sharded
+from atoll.tensors.fastest import FASTEST
+from atoll.tensors.published import TileUpdate, Update
+from atoll.tensors.raw_bytes import byte_view
+from atoll.tensors.tile_files import TileFile
+
+WIDTH, RUN_STEPS, STEP_S = 40, 400, 0.03
+RESTART_AT = 0.3
+"""The share of the run after which the device's site restarts."""
+SAMPLE_SHAPE = (6144, 4096)
+"""Each process's part of the fragment that is timed. Larger ones take proportionally longer."""
+LIMIT_S = 300.0
+OPTIONS = SiteOptions(join_s=LIMIT_S, max_alone_s=30.0)
+
+
+class TrialError(ValueError):
+    """The trial couldn't be made, or went wrong."""
+
+    retryable = False
+
+
+@dataclass(frozen=True, slots=True)
+class Trained:
+    """How the small run ended."""
+
+    first_loss: float
+    last_loss: float
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class Timed:
+    """Seconds per parameter of a model that is sharded over these processes."""
+
+    cut_s: float
+    install_s: float
+    """These two are the time that passes."""
+    stages_s: dict[str, float]
+    """Processor time in the first process."""
+    why_slow: str
+    """Why the fused kernels couldn't be used; empty if they could."""
+
+
+@contextmanager
+def on_device(name: str) -> Iterator[torch.device]:
+    """This process's device, with torch.distributed set up if torchrun started it."""
+    try:
+        device = torch.device(name)
+        if ":" not in name and "LOCAL_RANK" in os.environ and has_streams(device):
+            device = torch.device(device.type, int(os.environ["LOCAL_RANK"]))
+            torch.accelerator.set_device_index(device)
+        torch.zeros(1, device=device)
+    except (RuntimeError, AssertionError) as error:
+        why = str(error).partition("\n")[0]
+        raise TrialError(f"torch {torch.__version__} can't use {name!r}: {why}") from None
+    with ExitStack() as stack:
+        if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+            dist.init_process_group(dist.get_default_backend_for_device(device))
+            stack.callback(dist.destroy_process_group)
+        yield device
+
+
+# ---------------------------------------------------------------- a small run
+
+
+def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
+    """Train on the device and on the CPU in one run. Returns the result, and the digest of the CPU
+    site's model. Only the first process knows the latter.
+    """
+    if dist.is_initialized() and dist.get_rank() > 0:
+        return train(device, "the first process has the invite"), ""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "trial"
+        log = stack.enter_context((folder.parent / "log").open("w+"))
+        where = ("--address", f"127.0.0.1:{free_port()}")
+        _start(stack, log, "atoll", "init", folder, "--steps", RUN_STEPS, *where).wait()
+        _start(stack, log, "atoll", "syncer", folder)
+        invite = str(RunFolder(folder).invite)
+        said = _start(stack, log, __name__, invite).stdout
+        assert said is not None
+
+        def hear() -> str:
+            line = said.readline()
+            if not line:
+                log.seek(0)
+                raise TrialError(f"the site on the CPU has failed: {log.read()[-600:]}")
+            return line.strip()
+
+        return train(device, invite, hear), hear()
+
+
+def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Popen[str]:
+    environment = {key: value for key, value in os.environ.items() if key != "WORLD_SIZE"}
+    command = [sys.executable, "-m", *map(str, arguments)]
+    out = subprocess.PIPE if __name__ in arguments else log
+    child = subprocess.Popen(command, stdout=out, stderr=log, text=True, env=environment)
+    stack.enter_context(child)
+    stack.callback(child.kill)
+    return child
+
+
+class _Student:
+    """Learns to reverse a vector. With several processes, the fp32 layer is sharded and the bf16
+    layer is replicated, so that both ways to install a version are used.
+    """
+
+    def __init__(self, device: torch.device):
+        torch.manual_seed(0)
+        layers = [nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH).bfloat16()]
+        self.device, self.model = device, nn.ModuleList(layers).to(device)
+        if dist.is_initialized():
+            from torch.distributed.fsdp import fully_shard
+
+            fully_shard(layers[0], mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
+        groups = [{"params": layer.parameters()} for layer in layers]
+        self.optimizer = torch.optim.AdamW(groups, 0.01, fused=True)  # the Trainer's default
+        self._dice = torch.Generator()  # the same batches everywhere keep the replicas equal
+
+    def loss(self) -> Tensor:
+        inputs = torch.randn(64, WIDTH, generator=self._dice).to(self.device)
+        outputs = self.model[1](self.model[0](inputs).bfloat16())
+        found: Tensor = (outputs - inputs.flip(1)).square().mean()
+        return found
+
+    def step(self, learner: Learner) -> bool:
+        loss = self.loss()
+        loss.backward()  # type: ignore[no-untyped-call]
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        time.sleep(STEP_S)
+        return learner.step(tokens=64, loss=loss)
+
+    @torch.no_grad()
+    def score(self) -> float:
+        loss = float(self.loss())
+        reshard(self.model)  # FSDP2 stays gathered after a forward pass without a backward pass
+        return loss
+
+    def digest(self) -> str:
+        digest = hashlib.sha256()
+        for parameter in self.model.parameters():
+            whole = parameter.full_tensor() if is_sharded(parameter) else parameter  # type: ignore[attr-defined]
+            digest.update(byte_view(whole.detach().cpu()))
+        return digest.hexdigest()
+
+
+def train(
+    device: torch.device, invite: str, on_joined: Callable[[], object] = lambda: None
+) -> Trained:
+    """Train for a while, restart with a new model and optimizer, evaluate, and train to the end."""
+    with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
+        options = replace(OPTIONS, checkpoint=Path(folder))
+        student = _Student(device)
+        first_loss = student.score()
+        with _join(student, invite, "device", options) as learner:
+            on_joined()
+            while student.step(learner) and learner.progress < RESTART_AT:
+                pass
+            learner.close(why="it restarts", is_done=False)
+        student = _Student(device)
+        with _join(student, invite, "device", options) as learner:
+            is_on = student.step(learner)
+            _check_evaluation(student, learner, first_loss)
+            if is_on:
+                _train_to_the_end(student, learner)
+    return Trained(first_loss, student.score(), student.digest())
+
+
+def _join(student: _Student, invite: str, name: str, options: SiteOptions) -> Learner:
+    logging.getLogger("atoll").addHandler(logging.NullHandler())
+    return join(student.model, student.optimizer, invite=invite, name=name, options=options)
+
+
+def _check_evaluation(student: _Student, learner: Learner, first_loss: float) -> None:
+    own = student.digest()
+    with learner.merged():
+        loss = student.score()
+    if not loss < first_loss:
+        raise TrialError(f"after a restart, the merged model is no better than at first: {loss:g}")
+    if student.digest() != own:
+        raise TrialError("evaluating the merged model has changed this site's own")
+
+
+def _train_to_the_end(student: _Student, learner: Learner) -> None:
+    while student.step(learner):
+        pass
+    if not learner.has_ended:
+        raise TrialError(f"the run didn't reach its end: {learner.why_over}")
+
+
+def _be_the_cpu_site(invite: str) -> None:
+    """Print an empty line after joining, and the final model's digest."""
+    torch.set_num_threads(1)
+    student = _Student(torch.device("cpu"))
+    with _join(student, invite, "cpu", OPTIONS) as learner:
+        print(flush=True)
+        _train_to_the_end(student, learner)
+    print(student.digest())
+
+
+# ---------------------------------------------------------------- timing
+
+
+def time_stages(device: torch.device, params: int) -> Timed:
+    """Cut and install one fragment a few times, as for a model of this size, without a syncer."""
+    ranks = Ranks(LIMIT_S) if dist.is_initialized() else Alone()
+    local = tensor = torch.zeros(SAMPLE_SHAPE, device=device)
+    if dist.is_initialized():
+        from torch.distributed.tensor import DTensor, Shard
+
+        mesh = init_device_mesh(device.type, (ranks.size,))
+        tensor = DTensor.from_local(local, mesh, [Shard(0)])
+    layout, channel = Layout.from_tensors({"weight": tensor}, 1), Channel()
+    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), channel)
+    FASTEST.expect(params)
+    FASTEST.settle()
+    tiles = layout.tiles[0] if ranks.is_first else ()
+
+    def timed(job: Job) -> float:
+        ranks.exchange(None)
+        began_s = time.monotonic()
+        _carry_out(jobs, job if ranks.is_first else None, channel)
+        return max(ranks.exchange(time.monotonic() - began_s)) / layout.numel  # type: ignore[no-any-return]
+
+    jobs.start()
+    try:
+        zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
+        timed(InstallJob(0, "set", Update(0, "", zeros)))
+        found = []
+        for version in range(1, 4):
+            local.normal_()
+            jobs.spent_s.clear()
+            cut = CutJob(0, codec="int4")
+            cut_s = timed(cut)
+            files = cut.files.result() if ranks.is_first else []
+            updates = [TileUpdate(None, (file,)) for file in files]
+            install_s = timed(InstallJob(0, "keep", Update(version, "", updates), cut, 1.0))
+            stages_s = {name: spent_s / layout.numel for name, spent_s in jobs.spent_s.items()}
+            found.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
+        return min(found, key=lambda timing: timing.cut_s + timing.install_s)
+    finally:
+        jobs.stop(LIMIT_S)
+
+
+def _carry_out(jobs: Jobs, job: Job | None, channel: Channel) -> None:
+    if job is not None:
+        jobs.order(job)
+    while not jobs.ready:
+        channel.wake.wait(LIMIT_S)
+        channel.wake.clear()
+        channel.check()
+    jobs.carry_out(1)
+    jobs.settle()
+    channel.check()
+
+
+def free_device_bytes(device: torch.device) -> int | None:
+    """The device's free memory, if torch can tell."""
+    ask = getattr(getattr(torch, device.type, None), "mem_get_info", None)
+    return None if ask is None else int(ask(device)[0])
+
+
+if __name__ == "__main__":
+    _be_the_cpu_site(sys.argv[1])

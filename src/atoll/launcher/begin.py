@@ -1,0 +1,64 @@
+"""`begin`: starts a run and its syncer from Python."""
+
+from __future__ import annotations
+
+import atexit
+import json
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import RunFolder, free_port
+
+EXIT_S = 10.0
+
+
+def begin(
+    folder: str | Path,
+    *,
+    at: str = "",
+    learners: int = 2,
+    steps: int = 0,
+    tokens: int = 0,
+) -> str:
+    """Start a run and its syncer from Python, for example in a notebook.
+
+        place = atoll.begin("reef", at="s3://my-bucket", learners=2, steps=2000)
+        with atoll.attach(model, optimizer, invite=place, name="site-a"):
+            ...
+
+    Returns the `invite` to pass to the learners. If the run's folder already exists, the run
+    resumes. `at` is a bucket or a shared folder to keep the run in; without it, all learners have
+    to be on this machine. The syncer stops when this process exits.
+    """
+    path = Path(folder)
+    if not path.exists():
+        arguments = ["init", path, "--sites", learners, "--steps", steps, "--tokens", tokens]
+        arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
+        done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
+    run = RunFolder(path)
+    command = _command("syncer", path, "--watch-stdin", "--json")
+    syncer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    atexit.register(_stop_syncer, syncer)
+    assert syncer.stdout is not None
+    ready = json.loads(syncer.stdout.readline() or b"{}")
+    if ready.get("event") != "ready":
+        why = ready.get("error", {}).get("message", "see its output above")
+        raise SettingsError(f"the syncer for the run in {path} didn't start: {why}")
+    return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
+
+
+def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
+    """Stop the syncer by closing its standard input."""
+    with syncer, suppress(subprocess.TimeoutExpired):
+        assert syncer.stdin is not None
+        syncer.stdin.close()
+        syncer.wait(EXIT_S)
+
+
+def _command(*arguments: object) -> list[str]:
+    return [sys.executable, "-m", "atoll", *map(str, arguments)]

@@ -1,0 +1,1 @@
+"""The settings and files of a run on the user's machine: the run file and the run folder."""

@@ -1,0 +1,548 @@
+"""The run folder, with everything that belongs to a run.
+
+NAME.toml       the run file, as the user wrote it, or as `atoll init` or `atoll up` did for them
+run.toml        Atoll's record of all settings in force, including the defaults
+run.invite      lets learners join under any name (mode 0600)
+keys/           the run's secret, and the syncer's certificate if the run uses TLS
+state/          the run's log, unless that is in a bucket or a shared folder
+tapes/          recordings of everything that the syncer and the learners decided
+learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
+logs/           what the processes printed
+report.json     how the run went
+up/             what `atoll up` keeps: where the parts are, and those on this machine
+
+`atoll up` puts it in `.atoll/runs/NAME`, where no trainer writes.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from atoll.common.links import LinkError
+from atoll.common.links.endpoint import find_invite
+from atoll.common.observe.account import Account
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.addresses import Address
+from atoll.common.protocol.invite import (
+    INVITE,
+    Invite,
+    invite_to,
+    read_invite,
+    read_secret,
+    text_of,
+    write_invite,
+)
+from atoll.common.protocol.passes import ANYBODY, Role, Secret, new_secret, presented
+from atoll.common.protocol.private import replace_private, write_private
+from atoll.common.protocol.tls import make_certificate, server_context, write_credentials
+from atoll.common.store.disk import Disk, write_whole
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log.identity import check_run, reserve
+from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
+from atoll.common.store.places import address_of, store_at
+from atoll.common.watcher import Watcher
+from atoll.core.settings import BUDGET_KEYS, SettingsError
+from atoll.deleting import IN_RUN_FOLDER, OF_ONE_ID, delete_file, delete_if_empty, delete_own
+from atoll.launcher.config.run_file import (
+    SYNCER_KEYS,
+    differences,
+    read_run_file,
+    write_resolved,
+)
+from atoll.syncer.settings import SyncerSettings
+
+if TYPE_CHECKING:
+    from atoll.syncer.service import SyncerOptions
+
+MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
+"""The keys of [protocol] that may change when a run is resumed."""
+RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
+"""The same for [run]."""
+LOOPBACK = "127.0.0.1"
+RUNS = Path(".atoll", "runs")
+
+
+class FolderBusyError(ValueError):
+    """Another command is changing the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunFolder:
+    """The paths in a run folder. `admit` and `begin` create a run, and `resume` continues it."""
+
+    root: Path
+
+    @property
+    def run_file(self) -> Path:
+        """The run file. The runs of `atoll demo` and `atoll chaos` have none."""
+        return self.root / run_file_name(read_invite(self.invite).run)
+
+    @property
+    def resolved(self) -> Path:
+        """The record of all settings in force. Only Atoll writes it."""
+        return self.root / "run.toml"
+
+    @property
+    def invite(self) -> Path:
+        """The invite for learners."""
+        return self.root / INVITE
+
+    @property
+    def secret(self) -> Path:
+        """The file with the run's secret."""
+        return self.root / "keys" / "secret"
+
+    @property
+    def certificate(self) -> Path:
+        """The syncer's certificate. Exists only if the run uses TLS."""
+        return self.root / "keys" / "server.pem"
+
+    @property
+    def certificate_key(self) -> Path:
+        """The certificate's key."""
+        return self.root / "keys" / "server.key"
+
+    @property
+    def tunnel_key(self) -> Path:
+        """The SSH key with which sites reach the syncer."""
+        return self.root / "keys" / "tunnel"
+
+    @property
+    def places(self) -> Path:
+        """The file that says where `atoll up` has put each part."""
+        return self.root / "up" / "places.json"
+
+    @property
+    def left_off(self) -> Path:
+        """The same for the parts that the run no longer has."""
+        return self.root / "up" / "left-off.json"
+
+    @property
+    def relay(self) -> Path:
+        """The file that says which sites reach the syncer through this machine."""
+        return self.root / "up" / "relay.json"
+
+    @property
+    def relay_lock(self) -> Path:
+        """The file that is locked while the relay runs."""
+        return self.root / "up" / "relay.lock"
+
+    @property
+    def has_run(self) -> Path:
+        """A file that exists once `atoll up` has seen the syncer answer."""
+        return self.root / "up" / "has-run"
+
+    @property
+    def experiment(self) -> Path:
+        """The file that says which commands, code and configs `atoll up` has started."""
+        return self.root / "up" / "experiment.json"
+
+    @property
+    def claims(self) -> Path:
+        """The folder in which the sites on this machine note where they write."""
+        return self.root / "up" / "claims"
+
+    @property
+    def chosen_folders(self) -> Path:
+        """Where `atoll up` notes the parts that have a `folder` of their own on their machines."""
+        return self.root / "up" / "folders"
+
+    @property
+    def earlier_model(self) -> Path:
+        """A file with the path of the model that this run continues, until the syncer has that."""
+        return self.root / "up" / "earlier-model"
+
+    @property
+    def earlier_account(self) -> Path:
+        """The file with what the run had done and cost before it lost its log."""
+        return self.root / "up" / "earlier-account.json"
+
+    @property
+    def was_fetched(self) -> Path:
+        """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
+        return self.root / "up" / "was-fetched"
+
+    @property
+    def run_id(self) -> str:
+        """The ID of the run in this folder; empty if there is none."""
+        return read_invite(self.invite).run_id if self.invite.exists() else ""
+
+    @property
+    def earlier_ids(self) -> list[str]:
+        """A run gets a new ID whenever it loses its log, so that the old syncer can't join it."""
+        path = self.root / "up" / "earlier-ids"
+        return path.read_text(encoding="utf-8").split() if path.exists() else []
+
+    @property
+    def run_ids(self) -> list[str]:
+        """All IDs that the run has had, the oldest first."""
+        return [*self.earlier_ids, *filter(None, [self.run_id])]
+
+    def give_up_id(self) -> None:
+        """Delete the run's keys and settings, so that `admit` can give it a new ID. If that is
+        interrupted, the ID is among the `earlier_ids`, and this has to be called again.
+        """
+        write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
+        delete_own(self.root, OF_ONE_ID)
+        delete_file(self.invite)
+
+    @property
+    def state(self) -> Path:
+        """The folder for the run's log, unless the log is stored elsewhere. See `place`."""
+        return self.root / "state"
+
+    @property
+    def place(self) -> str:
+        """Where the run's log is: the folder `state`, or a bucket or shared folder."""
+        store = read_invite(self.invite).store if self.invite.exists() else ""
+        return store.rpartition("/")[0] or str(self.state)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the log is in a bucket or shared folder, and learners reach the syncer there."""
+        return self.invite.exists() and bool(read_invite(self.invite).store)
+
+    def own_secret(self) -> Secret:
+        """The run's secret. It grants full access."""
+        if not self.secret.exists():
+            raise SettingsError(
+                f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
+                "own folder, the one that `atoll init` created"
+            )
+        secret, invite = read_secret(self.secret), read_invite(self.invite)
+        if presented(invite.pass_.authorization, secret) is None:
+            raise SettingsError(
+                f"{self.secret} doesn't match {self.invite}: one of them is damaged, or from "
+                "another run. Restore it from a copy of the run's folder"
+            )
+        return secret
+
+    def blobs(self) -> Blobs:
+        """The store that holds the run's log. Raises OtherRun if another run has replaced it."""
+        invite = read_invite(self.invite)
+        blobs = blobs_of(self.place, invite.run)
+        check_run(blobs, invite.run_id)
+        check_first_entry(blobs)
+        return blobs
+
+    def check_version(self) -> None:
+        """Raise if the run was begun by a version of Atoll whose runs this version doesn't read.
+
+        A bucket or shared folder may be down, so its log is only checked when it is read.
+        """
+        if self.invite.exists() and not (invite := invite_at(self.invite)).store:
+            check_first_entry(blobs_of(self.state, invite.run))
+
+    @property
+    def tapes(self) -> Path:
+        """The folder that holds the tapes."""
+        return self.root / "tapes"
+
+    @property
+    def report(self) -> Path:
+        """The report on how the run went."""
+        return self.root / "report.json"
+
+    def metrics(self, learner: str) -> Path:
+        """The file where a learner writes a line for each step."""
+        return self.of_learner(learner) / "metrics.jsonl"
+
+    def of_learner(self, learner: str) -> Path:
+        """The folder where a learner keeps its files, such as its copy of the model."""
+        return self.root / "learners" / learner
+
+    def invite_made_for(self, name: str) -> Path:
+        """The file that `atoll invite` writes for a name or a pattern."""
+        return self.root / f"{name.replace('*', 'any')}.invite"
+
+    def own_invite(self, learner: str) -> Path:
+        """The invite that `atoll up` has made for a site."""
+        return self.of_learner(learner) / "run.invite"
+
+    def revoked(self, learner: str) -> Path:
+        """A file that exists while `atoll up` must not invite a site again."""
+        return self.of_learner(learner) / "revoked"
+
+    def log(self, name: str) -> Path:
+        """The log file for a process's output."""
+        return self.root / "logs" / f"{name}.log"
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no syncer has started this run yet.
+
+        Tapes without a log mean that the run did start, but its log was lost. That doesn't count as
+        new, because a syncer would then silently start the run from scratch.
+        """
+        has_tapes = self.tapes.is_dir() and any(self.tapes.iterdir())
+        return self.tapes.is_dir() and not has_tapes and not has_begun(self.blobs())
+
+    def admit(
+        self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
+    ) -> Invite:
+        """Create the secret, certificates and invite for a new run.
+
+        `addresses` are where learners reach the syncer and, if there is one, the standby. The
+        certificate is valid for all of them. A run in a `store` has no addresses. It reserves
+        that store, and its invite is also written there. Nothing is overwritten.
+        """
+        hosts = list(dict.fromkeys(address.host for address in addresses))
+        made = make_certificate(run, hosts) if has_tls else None
+        secret = new_secret()
+        invite = invite_to(run, addresses, made.certificate_pem if made else "", secret, store)
+        if store:  # first, so that a refusal leaves nothing here
+            blobs = store_at(store)
+            reserve(blobs, invite.run_id, store)
+            blobs.create(INVITE, text_of(invite))
+        self.secret.parent.mkdir(parents=True, exist_ok=True)
+        if made:
+            write_credentials(made, self.certificate, self.certificate_key)
+        write_private(self.secret, secret.reveal().encode())
+        write_invite(self.invite, invite)
+        return invite
+
+    def replace_invite(self, invite: Invite) -> None:
+        """Replace `run.invite` atomically."""
+        replace_private(self.invite, text_of(invite))
+
+    def begin(self, settings: SyncerSettings) -> None:
+        """Write `run.toml`, and create the subfolders."""
+        for folder in (self.root / "logs", self.state, self.tapes):
+            folder.mkdir(parents=True, exist_ok=True)
+        write_resolved(self.resolved, settings)
+
+    def resume(self, asked: SyncerSettings) -> SyncerSettings:
+        """Continue the run in this folder. Raises SettingsError if the settings have changed.
+
+        Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
+        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE`, [job] and [service] may change too, but
+        the syncer keeps its addresses because they are in the invites.
+        """
+        self.check_version()
+        kept = read_run_file(self.resolved)
+        old, old_service = kept.run, kept.service
+        # `up` has set these.
+        asked = asked.with_table(
+            "run", done_before=old.done_before, training_before=old.training_before
+        )
+        asked = asked.with_table(
+            "service", host=old_service.host, port=old_service.port, standby=old_service.standby
+        )
+        fixed = [key for key in SYNCER_KEYS if key not in ("job", "service")]
+        is_longer = asked.run.unit == old.unit and asked.run.budget > old.budget
+        changes = [
+            change
+            for change in differences(kept, asked, fixed)
+            if change.key.removeprefix("protocol.") not in MAY_CHANGE
+            and change.key.removeprefix("run.").partition(".")[0] not in RUN_MAY_CHANGE
+            and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
+        ]
+        if changes:
+            raise SettingsError(
+                f"the run in {self.root} has different settings from the run file: "
+                f"{'; '.join(map(str, changes))}. These can't change once a run has started: "
+                "restore them, or start a new run in another folder"
+            )
+        if is_longer:
+            delete_file(self.report)  # the run continues, so the report is outdated
+            if old.budget and old.share_skipped:  # it skips the same steps as before
+                done_before = old.done_before * old.budget / asked.run.budget
+                asked = asked.with_table("run", done_before=done_before)
+        if asked != kept:
+            self.begin(asked)
+        return asked
+
+    def syncer_options(self, new: bool) -> SyncerOptions:
+        """The options for starting this run's syncer."""
+        from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
+
+        has_tls, earlier = self.certificate.exists(), Account()
+        if self.earlier_account.exists():
+            earlier = msgspec.json.decode(self.earlier_account.read_bytes(), type=Account)
+        return SyncerOptions(
+            self.place,
+            self.own_secret(),
+            new,
+            tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
+            tapes=self.tapes,
+            letters=self.is_shared,
+            scratch=self.root.absolute(),
+            earlier=earlier,
+        )
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other commands from starting or ending this run. Raises FolderBusyError."""
+        new_folders = [path for path in (self.root, *self.root.parents) if not path.exists()]
+        self.root.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(self.root, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+            raise FolderBusyError(
+                f"another `atoll up` or `atoll down` is changing the run in {self.root}: wait for "
+                "it or interrupt it, then repeat this command"
+            ) from None
+        except OSError:  # some network file systems can't lock a folder
+            pass
+        try:
+            yield
+        finally:
+            delete_if_empty(*new_folders)
+            os.close(descriptor)
+
+    def delete(self) -> list[str]:
+        """Delete what Atoll has written here. Returns whatever else there is, files first."""
+        invite = read_invite(self.invite)
+        delete_file(self.run_file)
+        if self.root.parent == RUNS:  # anywhere else, it is the user's
+            delete_file(self.root / ".gitignore")
+        for name in ("syncer", *(path.name for path in self.root.glob("learners/*"))):
+            delete_file(self.log(name))
+        for path in set(self.root.glob("*.invite")) - {self.invite}:
+            with suppress(AccessError, OSError):
+                if read_invite(path).run_id == invite.run_id:
+                    delete_file(path)
+        delete_own(self.root, IN_RUN_FOLDER)
+        delete_file(self.invite)  # last, so that deleting can be repeated
+        delete_if_empty(self.root / "logs")
+        paths = sorted(self.root.rglob("*"), key=lambda path: (path.is_dir(), path))
+        others = [str(path.relative_to(self.root)) for path in paths]
+        delete_if_empty(self.root)
+        if self.root.parent == RUNS:
+            delete_if_empty(RUNS, RUNS.parent)
+        return others
+
+
+def run_file_name(run: str) -> str:
+    """What a run's file is called in its folder. The name `run.toml` is taken."""
+    return f"{run}.toml" if run != "run" else "my-run.toml"
+
+
+def folder_named(name: str) -> RunFolder:
+    """The folder of the run with this name."""
+    return RunFolder(RUNS / name)
+
+
+def file_of_run(run: str, directory: Path | None) -> Path | None:
+    """The run file for what the user typed: a file, a run's name, or its folder."""
+    folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
+    kept = [folder.run_file for folder in folders if folder.invite.exists()]
+    return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
+
+
+def folders_here() -> list[RunFolder]:
+    """The folders of the runs that were created in the working folder, with `up` or `init`."""
+    roots = [root for parent in (RUNS, Path("runs"), Path()) for root in sorted(parent.glob("*/"))]
+    # os.path doesn't raise for another user's folder.
+    return [folder for folder in map(RunFolder, roots) if os.path.exists(folder.secret)]  # noqa: PTH110
+
+
+def invite_at(path: Path) -> Invite:
+    """Read the invite from a file, run folder or bucket. If the folder contains the run's secret,
+    the invite gets operator rights.
+    """
+    try:
+        invite, secret = find_invite(path), RunFolder(path).secret
+        if secret.exists():
+            invite = invite.with_pass(read_secret(secret), ANYBODY, Role.OPERATOR)
+        return invite
+    except (AccessError, LinkError) as error:
+        raise SettingsError(str(error)) from error
+
+
+def free_port(wanted: int = 0) -> int:
+    """A free port on this machine: the one that is wanted, or else one below 32768.
+
+    Some seconds pass before the caller listens on it. The system gives only higher ports to
+    outgoing connections, and no other call of this function picks the port during the next minute.
+    """
+    if wanted:
+        with suppress(OSError), socket.create_server((LOOPBACK, wanted)):
+            return wanted
+    for _ in range(100):
+        port = 20_000 + secrets.randbelow(12_000)
+        with suppress(OSError):
+            _reserve(port)
+            return port
+    raise SettingsError("can't find a free port: set port in [service]")
+
+
+def _reserve(port: int) -> None:
+    """Leave a closed connection on the port, which the system remembers for a minute (TIME_WAIT).
+
+    Raises OSError if the port has one already, or is in use. Servers can still listen there,
+    because they set SO_REUSEADDR.
+    """
+    with socket.socket() as listener:
+        listener.bind((LOOPBACK, port))
+        # Only now, or `bind` would ignore a reservation. On Linux, both sides must allow reuse.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen()
+        with socket.create_connection((LOOPBACK, port)):
+            listener.accept()[0].close()  # the end that closes first is remembered
+
+
+# ---------------------------------------------------------------- writing a folder atomically
+
+
+def refuse_taken(path: Path, option: str) -> None:
+    """Raise SettingsError if the path is in use. The message tells the user to change `option`."""
+    if path.is_dir() and not any(path.iterdir()):
+        return
+    if path.exists() or path.is_symlink():
+        raise SettingsError(f"{path} already exists: use another folder with {option}")
+
+
+@contextmanager
+def whole_folder(path: Path, option: str) -> Iterator[Path]:
+    """Yields a temporary folder. It is renamed to `path` if the block ends without an error."""
+    refuse_taken(path, option)
+    disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
+    try:
+        place.parent.mkdir(parents=True, exist_ok=True)
+        drafts = TemporaryDirectory(prefix=f".{place.name}-", dir=place.parent)
+    except OSError as error:
+        raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
+    with drafts:
+        temporary = Path(drafts.name, place.name)
+        temporary.mkdir()
+        yield temporary
+        for written in (*temporary.rglob("*"), temporary):
+            if written.is_dir():
+                disk.fsync_dir(written)
+            else:
+                disk.fsync_file(written)
+        refuse_taken(path, option)
+        temporary.rename(place)
+    disk.fsync_dir(place.parent)
+
+
+def watcher_at(run: Path) -> Watcher:
+    """A watcher for the run with this invite or folder."""
+    invite = invite_at(run)
+    return Watcher(invite, None if invite.store else store_of(run))  # a store may be down for now
+
+
+def store_of(run: Path) -> Blobs | None:
+    """The store with the run's log, if this machine can read it."""
+    if run.is_dir():
+        return RunFolder(run).blobs()
+    invite = invite_at(run)
+    if not invite.store:
+        return None
+    blobs = store_at(invite.store)
+    check_run(blobs, invite.run_id)
+    return blobs

@@ -1,0 +1,461 @@
+"""`atoll down`: ends a run in order, fetches what it has made, and removes what Atoll has made.
+
+    end       the last work is merged, and the trainers save
+    stop      every part that can be reached, whatever else fails: it costs money
+    fetch     the model (`model_search.py`), the page, logs and the sites' files (`outputs.py`)
+    delete    only once all of that is verified on this machine
+
+Each step is safe to repeat.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING
+
+from atoll.common.links import LinkError
+from atoll.common.observe.account import Account, account_in
+from atoll.common.observe.dashboard import SiteOutput, saved
+from atoll.common.observe.dashboard.history import Past
+from atoll.common.observe.status import Status
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.invite import Invite
+from atoll.common.protocol.passes import Role
+from atoll.common.store import StoreError
+from atoll.common.store.log.identity import delete_run
+from atoll.common.store.log.reader import has_begun
+from atoll.common.store.places import something_in, store_at
+from atoll.common.watcher import (
+    Poll,
+    RefusedHereError,
+    UnreachableError,
+    Watcher,
+    ask_to_stop,
+    has_syncer,
+)
+from atoll.core.method.state import FINISHING, INITIAL
+from atoll.core.reasons import ENDED
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import refuse_taken
+from atoll.launcher.config.sites import HERE, SYNCER
+from atoll.launcher.core import ANSWER_S, POLL_S
+from atoll.launcher.earlier_model import (
+    NOTE,
+    RECEIPT,
+    earlier_export,
+    fetched_from,
+    leave_note,
+    note_in,
+)
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.experiment import saved_experiment
+from atoll.launcher.found_run import FoundRun
+from atoll.launcher.node.part import PartState
+from atoll.launcher.outputs import (
+    LOG_LINES,
+    Node,
+    OutputFolder,
+    nodes_of,
+    numbered,
+    path_at_home,
+    remove_part,
+)
+from atoll.launcher.parts import about, at_once
+from atoll.launcher.relay import end_relay, start_relay
+from atoll.launcher.site_news import SEARCHED_LINES, own_last_lines
+from atoll.launcher.survey import Survey
+from atoll.launcher.verdict import best_checkpoint
+
+if TYPE_CHECKING:  # it imports torch
+    from atoll.launcher.model.parameters import Parameters
+
+END_S = 600.0
+"""How long a run may take to begin to end. After that, the sites are stopped anyway."""
+FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
+NO_SYNCER = Poll({}, "it isn't running")
+
+
+def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
+    """End a run whose parts no engine can stop. Raises UnreachableError unless it ends."""
+    if watcher.poll().status.get("phase") != ENDED:
+        ask_to_stop(watcher.invite)
+        say("ending the run")
+    poll = _await_end(watcher, lambda _: False)
+    if poll.status.get("phase") != ENDED:
+        why = poll.why or "it can't save its last merges"
+        raise UnreachableError(f"the run hasn't ended yet ({why}): see the syncer's log")
+    return poll
+
+
+def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
+    """Ask the syncer to end the run, and wait until it has.
+
+    The sites may be in the middle of a slow step, or an evaluation. The syncer knows how long to
+    wait for them (`core/method/ending.py`), so only its own trouble makes us give up.
+    """
+    until_s = time.monotonic() + END_S
+    while True:
+        poll = watcher.poll()
+        if poll.status.get("phase") == ENDED or is_pointless(poll) or poll.silent_s > ANSWER_S:
+            break
+        if poll.answers and poll.status["phase"] != FINISHING:
+            with suppress(UnreachableError):
+                ask_to_stop(watcher.invite)
+        if poll.status.get("phase") == FINISHING and not poll.status.get("trouble"):
+            until_s = time.monotonic() + END_S
+        if time.monotonic() > until_s:
+            break
+        time.sleep(2 * POLL_S)
+    return poll
+
+
+def _refuse_given_up(run_id: str) -> None:
+    """The syncer's old machine may come back after the run is down."""
+    model = fetched_from([run_id])
+    if model and note_in(model).run_ids[-1] != run_id:
+        raise SettingsError(
+            f"the run went on without this syncer, and its model is in {model}. To clear the "
+            "machine, add --discard. That keeps the files that your command has written there"
+        )
+
+
+@dataclass(frozen=True)
+class WantedExport:
+    """Where and how to save the model: the options of `atoll export`."""
+
+    out: Path | None = None
+    base: str = ""
+    partial: bool = False
+    fp32: bool = False
+
+
+@dataclass
+class Teardown:
+    """One `atoll down`. Call `end` and then read the results, or only call `stop`."""
+
+    run: FoundRun
+    say: Callable[[str], None] = print
+    model: Path | None = None
+    output: Path | None = None
+    problems: list[str] = field(default_factory=list)
+    """Why nothing was deleted."""
+    kept: list[str] = field(default_factory=list)
+    """Where the user's files are that were neither fetched nor deleted."""
+    cut_off: list[str] = field(default_factory=list)
+    """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
+    left_off: list[str] = field(default_factory=list)
+    """The places that the run has used before the user left them off."""
+    status: Status = field(default_factory=Status)
+    """The run's last one, if its log could be read."""
+    training_in_model: str = ""
+    """How much of the training the fetched model has."""
+    best: str = ""
+    """Where the trainer's best checkpoint is, if it keeps one."""
+
+    def __post_init__(self) -> None:
+        self._stopped: set[tuple[str, str]] = set()
+        self._nodes: dict[tuple[str, str], list[Node]] = {}
+        """The folders of each part, by its name and place."""
+        self._printed: dict[str, SiteOutput] = {}
+        self._past = Past()
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the fetched model lacks its frozen tensors, although it isn't an adapter."""
+        from atoll.launcher.model.export import PARTIAL  # deferred: torch takes seconds
+
+        return self.model is not None and any(self.model.glob(f"{PARTIAL}*"))
+
+    def check_out(self, out: Path) -> None:
+        """Raise SettingsError if the model couldn't be saved there."""
+        run = self.run
+        has_model = run.syncer is not None or run.store or run.is_by_hand
+        if has_model and not (out / NOTE).exists():  # an earlier `down` may have saved it there
+            refuse_taken(out, "--out")
+        if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
+            raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
+
+    def end(self, wanted: WantedExport, discards: bool) -> None:
+        """End, stop, fetch and delete. With `discards`, nothing is fetched."""
+        run, invite = self.run, self.run.invite()
+        if run.is_by_hand:
+            run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
+        if invite is not None and not (discards or run.folder.invite.exists()):
+            _refuse_given_up(invite.run_id)
+        output = self._output_folder()
+        try:
+            if invite is not None and invite.pass_.allows(Role.OPERATOR):
+                with self._noting_problems():
+                    if run.is_by_hand:
+                        self._end_by_hand(invite)
+                    elif not discards:
+                        self._end_in_order(invite)
+            if not discards and not self.problems:
+                self._fetch(output, wanted)
+            self._clear_left_off(None if discards else output)
+        except KeyboardInterrupt:
+            self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
+            raise
+        finally:
+            self._stop_all()
+        if not self.problems:
+            self._delete(invite)
+            if not run.left:
+                output.close()
+
+    def rescue(self, out: Path) -> None:
+        """Stop the run, and only fetch its exact weights. Raises EngineError."""
+        self._stop_all()
+        self._fetch_model(self._output_folder(), WantedExport(out, partial=True, fp32=True))
+
+    def _output_folder(self) -> OutputFolder:
+        invite = self.run.invite()
+        run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
+        return OutputFolder(self.run.name, run_ids[0], self.say)
+
+    def _clear_left_off(self, output: OutputFolder | None) -> None:
+        """Machines that the user has given up may have come back."""
+        survey = Survey(self.run.places, self.run.folder)
+        survey.ask([*(part.on for part in survey.unremoved())])
+        survey.found |= self.run.found
+        self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
+        for part in survey.unremoved():
+            if part.on not in survey.silent:
+                with self.run.noting(part.on):
+                    self.kept += survey.remove(part, output)
+        for on in survey.silent:
+            command = f"atoll down {self.run.name} --site {quote(on)} --discard"
+            self.kept.append(f"{on} still doesn't answer. If it comes back, clear it: {command}")
+
+    def stop(self) -> Poll:
+        """Only end the run and stop its parts. Returns the syncer's last status."""
+        invite = self.run.invite()
+        try:
+            if invite is None:
+                return NO_SYNCER
+            if not self.run.is_by_hand:
+                return self._end_in_order(invite)
+            with self.run.reaching(invite) as watcher:
+                return end_and_wait(watcher, self.say)
+        finally:
+            self._stop_all()
+
+    @contextmanager
+    def _noting_problems(self) -> Iterator[None]:
+        try:
+            yield
+        except FETCH_ERRORS as error:
+            self.problems.append(str(error))
+
+    # ------------------------------------------------------------ end
+
+    def _end_in_order(self, invite: Invite) -> Poll:
+        """Have the syncer merge the sites' remaining work. Returns its last status, if it runs."""
+        run, poll = self.run, NO_SYNCER
+        syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
+        if syncer is not None and syncer.phase == "running":
+            self.say("ending the run")
+            start_relay(run.folder)  # this machine may have been off
+            with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
+                poll = _await_end(watcher, self._is_pointless_to_wait)
+        with suppress(EngineError):
+            if poll.status.get("phase") == ENDED or (syncer and self._syncer_now().phase == "over"):
+                self._await_trainers()
+        return poll
+
+    def _is_pointless_to_wait(self, poll: Poll) -> bool:
+        has_no_model = poll.status.get("phase") in ("starting", INITIAL)
+        return has_no_model or (poll.silent_s > 5 and not self._syncer_now().is_active)
+
+    def _syncer_now(self) -> PartState:
+        return self.run.state_now(SYNCER, self.run.syncer_on)
+
+    def _await_trainers(self) -> None:
+        """Let the trainers evaluate and save the final model, for as long as they get on with it.
+
+        Some engines can't tell that. But the syncer stays until the sites that had joined are done.
+        """
+        run, until_s = self.run, time.monotonic() + END_S
+        sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
+        has_said = False
+        while True:
+            expects_sites = time.monotonic() < until_s and self._syncer_now().is_active
+            awaited = []
+            for name, on in sites.items():
+                with suppress(EngineError):  # that is no reason to cut the others off
+                    state = run.state_now(name, on)
+                    is_saving = state.node.stage == "running" and state.node.is_writing
+                    if state.phase == "running" and (is_saving or expects_sites):
+                        awaited.append(name)
+            if not awaited:
+                return
+            if not has_said:
+                self.say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
+            has_said = True
+            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
+
+    def _end_by_hand(self, invite: Invite) -> None:
+        """No engine can stop this run's syncer, but it exits by itself when the run has ended."""
+        if not has_syncer(invite):
+            return
+        if not has_begun(self.run.folder.blobs()):
+            raise SettingsError(
+                "the run's model is on its syncer's machine: use this command there"
+            )
+        with self.run.reaching(invite) as watcher:
+            end_and_wait(watcher, self.say)
+        until_s = time.monotonic() + ANSWER_S
+        while has_syncer(invite):
+            if time.monotonic() > until_s:
+                raise SettingsError("the run's syncer was started by hand, and still runs: stop it")
+            time.sleep(4 * POLL_S)
+
+    # ------------------------------------------------------------ stop
+
+    def _stop_all(self) -> None:
+        self._stop(is_syncer=False)
+        self._stop(is_syncer=True)
+
+    def _stop(self, is_syncer: bool) -> None:
+        def stop(part: tuple[str, str]) -> None:
+            name, on = part
+            with self.run.noting(on):
+                self.run.places[on].stop(name)
+                self._stopped.add(part)
+
+        at_once(stop, [part for part in self._parts(is_syncer) if part not in self._stopped])
+
+    def _parts(self, is_syncer: bool) -> list[tuple[str, str]]:
+        """The name and the place of each site, or of the syncer."""
+        parts = [(name, on) for on in self.run.found for name in self.run.names_at(on)]
+        return [(name, on) for name, on in parts if (name == SYNCER) == is_syncer]
+
+    # ------------------------------------------------------------ fetch
+
+    def _fetch(self, output: OutputFolder, wanted: WantedExport) -> None:
+        """The model and the files don't depend on each other: get whichever can be had."""
+        with self._noting_problems():
+            self._save_passing_logs(output)
+            self._save_run_file(output)
+            self._printed = self._site_outputs()
+        self._stop_all()
+        with self._noting_problems():
+            self._fetch_model(output, wanted)
+        self._stop(is_syncer=True)
+        with self._noting_problems():
+            self._fetch_files(output)
+        if self._past.status:
+            with self._noting_problems():
+                output.save("page.html", saved(self._past, self._printed, self.best))
+        self.output = output.root if output.root.exists() else None
+
+    def _save_passing_logs(self, output: OutputFolder) -> None:
+        """Save the logs that aren't files on another machine. Some end when their job stops."""
+        for name, (on, _) in self.run.parts().items():
+            engine = self.run.places[on]
+            if not engine.files(name):
+                with self.run.noting(on):
+                    output.save(f"{name}.log", engine.logs(name, LOG_LINES))
+
+    def _save_run_file(self, output: OutputFolder) -> None:
+        """It is deleted with the run's folder, and the user may have edited it."""
+        folder = self.run.folder
+        if folder.invite.exists() and folder.run_file.exists():
+            output.save(folder.run_file.name, folder.run_file.read_text(encoding="utf-8"))
+
+    def _site_outputs(self) -> dict[str, SiteOutput]:
+        """For the run's page, which can do without a site that doesn't answer."""
+        experiment = saved_experiment(self.run.folder)
+        commands = experiment.commands if experiment else {}
+        outputs = {}
+        for name, (on, _) in self.run.parts().items():
+            if name != SYNCER:
+                with suppress(EngineError):
+                    log = self.run.places[on].logs(name, SEARCHED_LINES)
+                    outputs[name] = SiteOutput(commands.get(name, ""), own_last_lines(log))
+        return outputs
+
+    def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
+        from atoll.launcher.model_search import found_model  # deferred: torch takes seconds
+
+        run = self.run
+        self._stopped.discard((SYNCER, run.syncer_on))  # the search may start it again
+        with found_model(run, wanted.fp32, may_restart=True, say=self.say) as found:
+            if found.parameters is None:
+                self.say("the run has no model to fetch")
+            else:
+                self.training_in_model = found.parameters.training_in_model
+                self._export(found.parameters, account_in(found.past.status), output, wanted)
+                if found.log_error:
+                    self.problems.append(f"the syncer may have a newer model: {found.log_error}")
+            self._past, self.status = found.past, found.past.status
+        if run.folder.places.exists() and not self.problems:
+            run.folder.was_fetched.touch()
+
+    def _export(
+        self, parameters: Parameters, account: Account, output: OutputFolder, wanted: WantedExport
+    ) -> None:
+        from atoll.launcher.model.export import write_verified  # deferred: torch takes seconds
+
+        what = repr((parameters.versions, wanted.base, wanted.partial, wanted.fp32))
+        earlier = earlier_export(output.root / RECEIPT, what)
+        if earlier is not None and wanted.out in (None, earlier):
+            self.model = earlier
+            return
+        free = (path for path in numbered(f"{self.run.name}-model") if not path.exists())
+        out = wanted.out or next(free)
+        self.say(f"fetching the model into {out}")
+        write_verified(out, parameters, wanted.base, wanted.partial)
+        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids, account))
+        self.model = out
+
+    def _fetch_files(self, output: OutputFolder) -> None:
+        states, places = {}, {}
+        for name, (on, _) in self.run.parts().items():
+            if (name, on) in self._stopped:
+                with about(name, on):
+                    self._nodes[name, on] = nodes_of(self.run.places[on], name)
+                    states[name], places[name] = self.run.state_now(name, on), on
+        self.cut_off = [name for name, state in states.items() if state.is_cut_off]
+        best = best_checkpoint(states)
+        inside = path_at_home(*best) if best else None
+        output.fetch(list(self._nodes.values()), inside)
+        if best and inside:
+            name, path = best
+            self.best = path if places[name] == HERE else f"{path} at {name}"
+            if (
+                not inside.is_absolute()
+                and ".." not in inside.parts
+                and (output.root / inside).exists()
+            ):
+                self.best = str(output.root / inside)
+
+    # ------------------------------------------------------------ delete
+
+    def _delete(self, invite: Invite | None) -> None:
+        run = self.run
+        self.say("removing what Atoll has made")
+        end_relay(run.folder)
+        # In turn, because places with one home directory have the same folders. The place from
+        # which the files were fetched comes first.
+        sites = sorted(self._parts(is_syncer=False), key=lambda part: part not in self._nodes)
+        for name, on in (*sites, *self._parts(is_syncer=True)):
+            if (name, on) in self._stopped:
+                with run.noting(on):
+                    self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
+        if invite is not None and invite.store and run.syncer_on not in run.left:
+            delete_run(invite.store, invite.run_id)
+            found = something_in(store_at(invite.store))
+            if found is not None:
+                self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {found}")
+        if not run.left and run.folder.invite.exists():
+            others = run.folder.delete()
+            if others:
+                self.kept.append(
+                    f"left what isn't Atoll's in {run.folder.root}, such as {others[0]}"
+                )

@@ -1,0 +1,139 @@
+"""The door for everything that another machine tells `atoll up` and `atoll down`.
+
+Any package in a training command can write the files that these answers are read from. So they are
+input, like a request to a server. Each function returns a checked value, or raises EngineError.
+
+No answer decides what happens here. A part's name is a site's name, a listed file stays below its
+folder, and a syncer is only ever started at the place from which it was read. The places and the
+store that a syncer names are only claims, which the user has to repeat (`found_run.py`).
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import msgspec
+
+from atoll.common.protocol import AccessError
+from atoll.common.protocol.invite import INVITE, Invite, invite_in
+from atoll.common.protocol.passes import ANYBODY, Role, Secret
+from atoll.launcher.config.sites import SYNCER, is_site_name
+from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.node.part import Part, PartState, part_in
+
+_RUN_ID = re.compile(r"[0-9a-f]{16}")
+_STAMP = re.compile(rf"({_RUN_ID.pattern})?-[0-9a-f]*")
+_LISTED = re.compile(rb"([0-9]{1,15}) (-?[0-9]{1,11}(?:\.[0-9]*)?) (.+)", re.DOTALL)
+_DIGEST = re.compile(r"\\?([0-9a-f]{64}) ")
+"""The line begins with a backslash if the file's name has one, or a line break."""
+_HOST_KEY = re.compile(r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
+
+
+class PartFile(NamedTuple):
+    """A file that a machine has listed. `path` is relative to the folder that was listed."""
+
+    path: PurePosixPath
+    num_bytes: int
+    modified_s: float
+
+
+class Leftover(NamedTuple):
+    """A folder on a part's machine with files that were neither fetched nor deleted."""
+
+    folder: str
+    files: list[PartFile]
+
+
+def _wrong(what: str, said: object) -> EngineError:
+    return EngineError(f"its answer isn't {what} ({ascii(said)[:100]}): don't trust that machine")
+
+
+def folders_in(text: str) -> dict[str, PartState]:
+    """The parts' folders. Each has four fields that end with a zero byte: see `Shell.folders`."""
+    fields = text.split("\0")[:-1]
+    if len(fields) % 4:
+        raise _wrong("a list of parts", text)
+    found = {}
+    for start in range(0, len(fields), 4):
+        name, stamp, end, node = fields[start : start + 4]
+        found[name] = PartState.of_folder(stamp, end, node)
+    return found
+
+
+def checked_states(states: Mapping[str, PartState]) -> dict[str, PartState]:
+    """What any engine has found. A name that no site can have isn't one of our parts."""
+    checked = {}
+    for name, (phase, stamp, why, node) in states.items():
+        if is_site_name(name):
+            known_stamp = stamp if _STAMP.fullmatch(stamp) else ""
+            checked[name] = PartState(phase, known_stamp, printable(why), node)
+    return checked
+
+
+def files_in(listing: bytes) -> list[PartFile]:
+    """What `find` has printed of each file: its size, time and name, and a zero byte."""
+    files = {}
+    for row in listing.split(b"\0")[:-1]:
+        found = _LISTED.fullmatch(row)
+        if found is None or not {b"", b".", b".."}.isdisjoint(found[3].split(b"/")):
+            raise _wrong("a file in its folder", row)
+        path = PurePosixPath(os.fsdecode(found[3]))
+        files[path] = PartFile(path, int(found[1]), float(found[2]))
+    return sorted(files.values())
+
+
+def leftovers_in(said: bytes) -> list[Leftover]:
+    """What `deleting.DELETE_PART` has printed. The folder is only for the user to read."""
+    folder, _, listing = said.partition(b"\0")
+    files = files_in(listing)
+    return [Leftover(printable(os.fsdecode(folder)), files)] if files else []
+
+
+def digests_in(text: str, num_files: int) -> list[str]:
+    """What `sha256sum` has printed for this many files."""
+    lines = [_DIGEST.match(line) for line in text.split("\n")[:-1]]
+    digests = [line[1] for line in lines if line]
+    if len(digests) != num_files:
+        raise _wrong("a digest of each file", text)
+    return digests
+
+
+def server_in(text: str) -> tuple[str, int]:
+    """The server's address and port in `$SSH_CONNECTION`. They go into other sites' commands."""
+    try:
+        *_, host, port = text.split()
+        address = ipaddress.ip_address(host.partition("%")[0])
+        return str(address), int(port)
+    except ValueError:
+        raise _wrong("an address and a port", text) from None
+
+
+def host_keys_in(text: str) -> set[str]:
+    """The public keys in lines of `.pub` or `known_hosts` files, without names and comments."""
+    plain = (line for line in text.splitlines() if not line.startswith(("@", "#")))
+    return {key for line in plain for key in _HOST_KEY.findall(line)}
+
+
+def syncer_in(raw: bytes, run: str) -> Part:
+    """The syncer's `part.json`. Its `table.on`, `places` and store are only what it claims."""
+    try:
+        part = part_in(raw)
+        invite = operators_invite(part)
+    except (ValueError, KeyError, RecursionError, msgspec.MsgspecError, AccessError) as error:
+        raise _wrong("a syncer's part.json", type(error).__name__) from None  # it has secrets
+    is_ours = (part.run, invite.run, part.name) == (run, run, SYNCER)
+    has_id = _RUN_ID.fullmatch(part.run_id) and invite.run_id == part.run_id
+    if not (is_ours and has_id and 0 <= part.port < 2**16):
+        raise _wrong(f"the syncer of run {run!r}", (part.run, part.name))
+    return part
+
+
+def operators_invite(syncer: Part) -> Invite:
+    """The invite in a syncer's part, with all rights."""
+    invite = invite_in(syncer.files[INVITE].encode(), Path(INVITE))
+    return invite.with_pass(Secret(syncer.files["keys/secret"]), ANYBODY, Role.OPERATOR)

@@ -1,0 +1,134 @@
+"""The files in a part's folder on another machine: lists them, downloads them, or deletes them.
+
+This only needs Bash and GNU's tools there. So it works when the setup command no longer does, and
+with any version of Atoll.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from shlex import quote
+from tempfile import TemporaryDirectory
+from typing import IO
+
+from atoll.deleting import DELETE_LISTED, LIST_OWN, PACKAGES
+from atoll.launcher.engines.answers import PartFile, digests_in, files_in
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.shell import Shell
+
+CHUNK_BYTES = 1 << 20
+RESERVE_BYTES = 5 * 10**9
+"""Downloads leave this much of a disk free, or a tenth of a small one."""
+IN_FOLDER = '[ -d "$part" ] || exit 0; cd "$part" || exit'
+
+
+def spare_bytes(path: Path) -> int:
+    """How much may be downloaded to the disk on which this path is, or will be."""
+    existing = next(folder for folder in (path, *path.absolute().parents) if folder.exists())
+    disk = shutil.disk_usage(existing)
+    return max(0, disk.free - min(RESERVE_BYTES, disk.total // 10))
+
+
+class PartFiles:
+    """One part's folder on one machine. Methods raise EngineError."""
+
+    def __init__(self, shell: Shell, name: str) -> None:
+        self._shell, self._name = shell, name
+
+    def listed(self) -> list[PartFile]:
+        """The regular files that were created or changed after the part's first setup."""
+        # The time of a file's last change can't be set back, unlike that of its contents.
+        code = f"""{IN_FOLDER}
+            [ ! -e set-up ] || newer='-cnewer set-up'
+            find . -xdev -path ./{PACKAGES} -prune -o -type f $newer -printf '%s %T@ %P\\0'"""
+        return files_in(self._shell.read(code, self._name))
+
+    def own(self) -> set[PurePosixPath]:
+        """The files that are Atoll's or belong to the working copy, and so aren't results."""
+        names = self._shell.read(f"{IN_FOLDER}\n{LIST_OWN}\nown", self._name).split(b"\0")
+        return {PurePosixPath(os.fsdecode(name)) for name in names}
+
+    def has_files_in(self, folder: PurePosixPath) -> bool:
+        """Whether this folder exists, and isn't empty. Raises if its disk can't be read."""
+        code = f"""if said=$(LC_ALL=C ls -A "$part"/{quote(str(folder))} 2>&1); then
+                echo "${{said:0:1}}"
+            elif [[ $said != *'No such file'* ]]; then echo "$said" >&2; false; fi"""
+        return bool(self._shell.run(code, self._name).strip())
+
+    def download(self, targets: Mapping[PartFile, Path]) -> set[PartFile]:
+        """Copy files to this machine, and return those that are now here and verified.
+
+        This overwrites nothing. A target that exists only counts if it has the same contents.
+        """
+        if not targets:
+            return set()
+        paths = [file.path for file in targets]
+        code = 'cd "$part" && xargs -0 sha256sum --'
+        said = self._shell.run(code, self._name, _joined(paths), is_slow=True)
+        digests = dict(zip(targets, digests_in(said, len(targets)), strict=True))
+        due = {file: target for file, target in targets.items() if not os.path.lexists(target)}
+        here = [file for file, target in targets.items() if target.is_file()]
+        same = {file for file in here if digest_of(targets[file]) == digests[file]}
+        return same | self._copy(due, digests) if due else same
+
+    def _copy(
+        self, targets: Mapping[PartFile, Path], digests: Mapping[PartFile, str]
+    ) -> set[PartFile]:
+        """A file only gets its name once it is whole and verified."""
+        folder = Path(os.path.commonpath([target.parent for target in targets.values()]))
+        num_bytes = sum(file.num_bytes for file in targets)
+        if num_bytes > spare_bytes(folder):
+            raise EngineError(
+                f"{folder} has no room for {num_bytes / 1e6:,.1f} MB: free some space"
+            )
+        folder.mkdir(parents=True, exist_ok=True)
+        code = 'cd "$part" && xargs -0 cat --'
+        with (
+            TemporaryDirectory(prefix=".atoll-", dir=folder) as drafts,
+            self._shell.stream(code, self._name, _joined(file.path for file in targets)) as output,
+        ):
+            draft, copied = Path(drafts, "draft"), set()
+            for file, target in targets.items():
+                _save(output, file, draft)
+                if digest_of(draft) != digests[file]:
+                    raise EngineError(
+                        f"{file.path} has changed or was damaged on its way: try again"
+                    )
+                # Two files may have the same name here: `../a`, and the command's own `outside/a`.
+                with suppress(FileExistsError, NotADirectoryError):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    if not os.path.lexists(target):
+                        draft.rename(target)
+                        copied.add(file)
+        return copied
+
+    def delete_fetched(self, paths: Iterable[PurePosixPath]) -> None:
+        """Delete files whose copies are verified, or aren't wanted."""
+        code = f"{IN_FOLDER}; {DELETE_LISTED}"
+        self._shell.run(code, self._name, _joined(paths), is_slow=True)
+
+
+def _joined(paths: Iterable[PurePosixPath]) -> bytes:
+    """For `xargs -0`. Without the "./", a file called "-" would mean standard input."""
+    return b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths)
+
+
+def _save(output: IO[bytes], file: PartFile, target: Path) -> None:
+    """Save the next file of a stream, and flush it to the disk: the original will be deleted."""
+    with target.open("wb") as saved:
+        for start in range(0, file.num_bytes, CHUNK_BYTES):
+            saved.write(output.read(min(CHUNK_BYTES, file.num_bytes - start)))
+        saved.flush()
+        os.fsync(saved.fileno())
+    os.utime(target, (file.modified_s, file.modified_s))
+
+
+def digest_of(path: Path) -> str:
+    """A file's digest, as `sha256sum` prints it."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

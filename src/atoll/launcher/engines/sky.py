@@ -1,0 +1,161 @@
+"""Parts as SkyPilot's managed jobs, which rent machines in a cloud and replace those that are lost.
+
+A job's name contains the run, the part and its stamp. Secrets travel in the part's files, not as
+SkyPilot's `secrets`, which show in `ps`. A machine's disk ends with its job, so a syncer here
+needs a bucket.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from atoll.common.protocol.private import replace_private
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.engines import Engine, label_of
+from atoll.launcher.engines.answers import Leftover
+from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line, printable
+from atoll.launcher.node.part import Part, PartState, script_of
+
+OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
+"""SkyPilot also runs on these. But other users share those machines, and could read our files."""
+RUN = """\
+chmod 700 ~/.atoll && mkdir -p ~/.atoll/part && cp -fL ~/.atoll/files/* ~/.atoll/part/
+export NODE_RANK=$SKYPILOT_NODE_RANK MASTER_ADDR=$(echo "$SKYPILOT_NODE_IPS" | head -1)
+ATOLL_CAN_MOVE=1 exec bash ~/.atoll/part/start.sh
+"""
+NO_JOBS = "No in-progress managed jobs"
+"""What SkyPilot says if it has no controller that is up."""
+WAITING = ("PENDING", "SUBMITTED", "STARTING", "RECOVERING")
+RUNNING = ("RUNNING", "WINDING_DOWN", "CANCELLING")
+CANCEL_S = 600.0
+
+
+class Sky(Engine):
+    """See `Engine`."""
+
+    poll_s = 15.0
+    has_lasting_disk = sees_folders = False
+    keys = ("image", "options")
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        super().__init__(on, run, folder)
+        cloud = self.target.partition("/")[0].lower()
+        if cloud in OWN_ENGINES:
+            raise SettingsError(
+                f"{on}: SkyPilot is for clouds: use {OWN_ENGINES[cloud]}:// instead"
+            )
+        self._prefix = f"atoll.{label_of(run, 30)}."
+        self._work: dict[str, bytes | None] = {}
+
+    def _sky(self, *words: str, limit_s: float | None = 5 * CALL_S) -> str:
+        done = call(["sky", *words], limit_s=limit_s)
+        out, errors = printable(done.stdout), printable(done.stderr)
+        if done.returncode:
+            said = last_line(errors) or last_line(out)
+            raise EngineError(f"`sky {words[0]}` failed ({said}): see `sky check`", out + errors)
+        return out
+
+    def task(self, part: Part, files: str) -> dict[str, Any]:
+        """The part as a task. `files` is a folder on this machine with the part's files."""
+        table = part.table
+        resources = {
+            "infra": self.target,
+            "accelerators": table.gpus if table.num_gpus else "",
+            "image_id": table.image and f"docker:{table.image}",
+            "use_spot": table.spot,
+            "job_recovery": {"recover_on_exit_codes": [1, 75]},
+        }
+        return {
+            "name": f"{self._prefix}{part.name}" + (f".{part.stamp}" if part.run_id else ""),
+            "num_nodes": table.nodes,
+            "resources": {key: value for key, value in resources.items() if value} | table.options,
+            "file_mounts": {"~/.atoll/files": files},
+            "run": RUN,
+        }
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        for part in parts:
+            if part.table.num_gpus and not part.table.gpu_kind:
+                raise EngineError(f'{part.name}: a cloud needs the kind, as in gpus = "A100:8"')
+        for part in parts:
+            self._submit(part, "launch", "--dryrun")  # asks whether any machine fits
+        return list(parts)
+
+    def render(self, part: Part) -> str:
+        task = json.dumps(self.task(part, "A FOLDER WITH start.sh"), indent=2)
+        return f"{task}\n# ---- start.sh\n{script_of(part)}"
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        self._work[part.name] = work  # SkyPilot copies files when it starts a job
+
+    def start(self, part: Part) -> None:
+        self._submit(part, "jobs", "launch", "--detach-run")
+
+    def _submit(self, part: Part, *words: str) -> None:
+        with TemporaryDirectory(prefix="atoll-") as temporary:
+            files, task = Path(temporary, "files"), Path(temporary, "task.yaml")
+            files.mkdir()
+            for name, body in part.to_files(self._work.get(part.name)).items():
+                replace_private(files / name, body)
+            task.write_text(json.dumps(self.task(part, str(files))))
+            self._sky(*words, "--yes", str(task), limit_s=None)
+
+    def _jobs(self) -> dict[str, dict[str, Any]]:
+        """The newest job of each part."""
+        try:
+            text = self._sky("jobs", "queue", "--all", "--output", "json")
+        except EngineError as error:
+            if NO_JOBS in error.output:
+                return {}
+            raise
+        start = f"\n{text}".index("\n[")  # SkyPilot may print other lines before and after the list
+        jobs, _ = json.JSONDecoder().raw_decode(text[start:])
+        ours = [job for job in jobs if (job["job_name"] or "").startswith(self._prefix)]
+        ours.sort(key=lambda job: job["job_id"])
+        return {job["job_name"].split(".")[2]: job for job in ours}
+
+    def unchecked_states(self) -> dict[str, PartState]:
+        found = {}
+        for name, job in self._jobs().items():
+            status, stamp = job["status"], job["job_name"].rpartition(".")[2]
+            if status in WAITING:
+                found[name] = PartState("waiting", stamp, f"for machines ({status.lower()})")
+            elif status in RUNNING:
+                found[name] = PartState("running", stamp)
+            # SkyPilot never forgets a job. One that has ended may be from an earlier run of this
+            # name, and nothing is left of it, so it only counts if it is from this folder's run.
+            elif stamp.partition("-")[0] == self.folder.run_id and status != "CANCELLED":
+                found[name] = PartState("over" if status == "SUCCEEDED" else "failed", stamp)
+        return found
+
+    def logs(self, name: str, num_lines: int) -> str:
+        job = self._jobs().get(name)
+        if job is None:
+            return ""
+        # Its exit code is the job's.
+        done = call(
+            ["sky", "jobs", "logs", "--no-follow", f"--tail={num_lines}", str(job["job_id"])]
+        )
+        return printable(done.stdout)
+
+    def stop(self, name: str) -> None:
+        until_s = time.monotonic() + CANCEL_S
+        while True:
+            job = self._jobs().get(name)
+            if job is None or job["status"] not in (*WAITING, *RUNNING):
+                return
+            if time.monotonic() > until_s:
+                raise EngineError(f"job {job['job_id']} is still there: see `sky jobs queue`")
+            if job["status"] != "CANCELLING":
+                self._sky("jobs", "cancel", "--yes", str(job["job_id"]))
+            time.sleep(self.poll_s / 3)
+
+    def remove(self, name: str) -> list[Leftover]:
+        """SkyPilot removes a job's machines and files when the job ends."""
+        return []

@@ -1,0 +1,209 @@
+"""Parts on machines that `ssh` reaches. They need Linux and Bash, but no root and no open port.
+
+A part's processes carry its folder in their environment. That is how they are found again, even if
+their parent was killed. After a reboot, cron or systemd starts it again (`reboot.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from shlex import join, quote
+from tempfile import NamedTemporaryFile
+
+from atoll.common.protocol.addresses import Address, is_loopback
+from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
+from atoll.launcher.config.sites import SYNCER
+from atoll.launcher.engines import Engine
+from atoll.launcher.engines.answers import Leftover, host_keys_in, server_in
+from atoll.launcher.engines.calls import EngineError, call
+from atoll.launcher.engines.gpus import LIST_CARDS, Cards, share_cards
+from atoll.launcher.engines.part_files import PartFiles
+from atoll.launcher.engines.reboot import REMOVE_AT_BOOT, add_at_boot
+from atoll.launcher.engines.shell import Shell
+from atoll.launcher.node.part import PART, STOP_S, Part, PartState, SshTunnel
+from atoll.launcher.node.state import STATE
+from atoll.launcher.node.tunnel import (
+    CONNECT_S,
+    SSH,
+    WAIT_FOR_BEATS,
+    WAIT_FOR_STDIN,
+    Forward,
+    authorized_line,
+    forwarding,
+    listening,
+)
+
+MAIN = 'grep -lsz -e "^$part/start.sh$" -e "^$part/part.json$" /proc/[0-9]*/cmdline | cut -d/ -f3'
+ALL = 'grep -lsz "^ATOLL_PART=$part$" /proc/[0-9]*/environ | cut -d/ -f3'
+"""Code that lists the two main processes of a part, and all of its processes."""
+KEYS = '"$HOME/.ssh/authorized_keys"'
+
+
+class ShellEngine(Engine):
+    """An engine whose parts have folders on machines that we log in to. Slurm is one too."""
+
+    has_shell = True
+
+    def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
+        super().__init__(on, run, folder)
+        self._nodes = [Shell(login, run, folder) for login in logins]
+        self._first = self._nodes[0]
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        for node in self._nodes:
+            node.prepare(part, work)
+
+    def probe(self, part: Part) -> None:
+        """With Slurm this asks from the login node, because the job may wait for days."""
+        self._first.run('bash "$part/start.sh" probe', part.name, is_slow=True)
+
+    def finds(self, tunnel: SshTunnel) -> bool:
+        # A private address may lead to another machine there, so the server's key has to match.
+        scans = (
+            f"ssh-keyscan -T {CONNECT_S} -p {port} {quote(host)} &" for host, port in tunnel.routes
+        )
+        said = self._first.run(
+            f"{' '.join(scans)} wait; echo ${{HTTPS_PROXY:+proxy}}${{https_proxy:+proxy}}"
+        )
+        return said.endswith("proxy\n") or bool(host_keys_in(said) & host_keys_in(tunnel.host_keys))
+
+    def forwards_from_sites(self, port: int) -> list[list[str]]:
+        remote = [node for node in self._nodes if node.to]
+        return [[*SSH, *listening(port), *node.to, WAIT_FOR_BEATS] for node in remote]
+
+    def how_to_copy(self, folder: str) -> str:
+        *port, login = self._first.to or [""]
+        if not login or len(self._nodes) > 1:
+            return ""
+        return join(["scp", "-r", *(["-P", port[1]] if port else []), f"{login}:{folder}", "."])
+
+    def logs(self, name: str, num_lines: int) -> str:
+        code = f'[ ! -e "$part/log" ] || tail -n {num_lines} "$part/log"'
+        return "".join(node.run(code, name) for node in reversed(self._nodes))
+
+    def files(self, name: str) -> list[PartFiles]:
+        return [PartFiles(node, name) for node in self._nodes]
+
+    def remove(self, name: str) -> list[Leftover]:
+        return [left for node in self._nodes for left in node.remove(name)]
+
+    def unchecked_syncer(self) -> bytes | None:
+        return self._first.read(f'[ ! -e "$part/{PART}" ] || cat "$part/{PART}"', SYNCER)
+
+
+class Ssh(ShellEngine):
+    """See `Engine`."""
+
+    is_always_paid = True
+    loses_files = False
+    takes_tunnels = True
+    divides_cards = True
+    keys = ("folder",)
+
+    def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        logins = on.partition("://")[2].split(",")
+        super().__init__(on, run, folder, [login or "?" for login in logins])
+        self.num_machines = len(logins)
+        self.syncer_on = f"ssh://{self._first.login}"
+        self._comment = f"atoll:{run}"
+        """Marks the run's line in `authorized_keys`."""
+
+    def check(self, parts: Sequence[Part]) -> list[Part]:
+        if any(part.table.nodes != len(self._nodes) for part in parts):
+            raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
+        of_nodes = [Cards.listed_in(node.run(LIST_CARDS)) for node in self._nodes]
+        return share_cards(parts, min(of_nodes, key=lambda cards: len(cards.names)))
+
+    def prepare(self, part: Part, work: bytes | None) -> None:
+        super().prepare(part, work)
+        if part.public_key:
+            line = quote(authorized_line(part.public_key, part.port, self._comment))
+            self._first.run(
+                f"""umask 077; mkdir -p "$HOME/.ssh"; grep -qsxF {line} {KEYS} && exit
+                [ -z "$(tail -c1 {KEYS} 2>/dev/null)" ] || echo >>{KEYS}; echo {line} >>{KEYS}"""
+            )
+
+    def start(self, part: Part) -> None:
+        master = self._server[0] if len(self._nodes) > 1 else ""
+        for rank, node in enumerate(self._nodes):
+            where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
+            start = f"""[ -z "$({MAIN})" ] || exit 0
+                cd "$part" && : >ended >{STATE} && echo {part.stamp} >stamp || exit
+                ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &"""
+            wait = f'while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done'
+            node.run("\n".join([add_at_boot(start), start, wait]), part.name)
+
+    def unchecked_states(self) -> dict[str, PartState]:
+        found: dict[str, PartState] = {}
+        for node in self._nodes:
+            for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():
+                # The first node speaks for a site, but the site needs all of its nodes.
+                if name not in found or (found[name].is_active and not state.is_active):
+                    found[name] = state
+        return found
+
+    def stop(self, name: str) -> None:
+        tell = f"for pid in $({MAIN}); do kill -- -$pid || kill $pid; done 2>/dev/null; true"
+        wait = f"""while [ -n "$({MAIN})" ] && [ $SECONDS -lt {STOP_S} ]; do sleep 0.3; done
+            kill -KILL $({ALL}) 2>/dev/null; true"""
+        for code in (tell, wait, REMOVE_AT_BOOT):
+            for node in self._nodes:
+                node.run(code, name, is_slow=code is wait)
+
+    def remove(self, name: str) -> list[Leftover]:
+        if name == SYNCER:
+            ending = quote(f" {self._comment}$".replace(".", r"\."))
+            delete = f"sed -i --follow-symlinks /{ending}/d {KEYS}"
+            self._first.run(f"! grep -qs {ending} {KEYS} || {delete}")
+        return super().remove(name)
+
+    # ------------------------------------------------------------ hosting the syncer
+
+    @cached_property
+    def _server(self) -> tuple[str, int]:
+        """The first machine's address and SSH port, as it sees them itself."""
+        return server_in(self._first.run('echo "$SSH_CONNECTION"'))
+
+    @cached_property
+    def _tunnel(self) -> SshTunnel:
+        known = call(["ssh", "-T", "-G", *self._first.to]).stdout.splitlines()
+        mine = dict(line.partition(" ")[::2] for line in known)
+        # A site in the same private network may only know the machine's own address.
+        routes = dict.fromkeys([(mine["hostname"], int(mine["port"])), self._server])
+        # The first route may lead through a gateway with keys of its own.
+        keys = host_keys_in(self._first.run("cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null; true"))
+        keys |= self._accepted_keys(mine)
+        return SshTunnel(mine["user"], tuple(routes), "\n".join(sorted(keys)))
+
+    def _accepted_keys(self, config: Mapping[str, str]) -> set[str]:
+        """The host keys that the user's own `ssh` accepts. `config` is what `ssh -G` says."""
+        host, port = config["hostname"], config["port"]
+        name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
+        own = config.get("userknownhostsfile", "")
+        with NamedTemporaryFile() as new:
+            # ssh adds a new key to the first file. The user's may be /dev/null.
+            call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first.to, "true"])
+            files = f"{new.name} {own} {config.get('globalknownhostsfile', '')}".split()
+            finds = (
+                ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
+            )
+            return host_keys_in("".join(call(find).stdout for find in finds))
+
+    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+        return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
+
+    def is_reached_by(self, site: Engine) -> bool:
+        return site.syncer_on == self.on or site.finds(self._tunnel)
+
+    def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
+        return [*SSH, *forwarding(local_port, port), *self._first.to, WAIT_FOR_STDIN]
+
+    @contextmanager
+    def reach(self, port: int) -> Iterator[Address]:
+        # The syncer's own port lets `atoll remove` use the tunnel. But ssh://localhost needs it.
+        local = free_port() if is_loopback(self._server[0]) else free_port(port)
+        with Forward([self.forward_to_syncer(local, port)]):
+            yield Address(LOOPBACK, local)

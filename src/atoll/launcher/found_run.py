@@ -1,0 +1,181 @@
+"""Finds a run's parts at their places, for `atoll down`, `atoll logs` and `atoll export`.
+
+Only places that the user has named are contacted: those that `atoll up` has recorded, or else those
+in the run file or on the command line. The syncer's part holds the run's keys, and lists its other
+places and its store. But another machine could have written anything there, so the user has to name
+these too. A place that doesn't answer is noted, and isn't an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from shlex import quote
+
+from atoll.common.links.endpoint import find_invite
+from atoll.common.protocol.invite import Invite
+from atoll.common.watcher import Watcher
+from atoll.core.settings import SettingsError
+from atoll.launcher.config.run_folder import RunFolder, folders_here, invite_at
+from atoll.launcher.config.sites import HERE, SYNCER
+from atoll.launcher.engines.answers import operators_invite
+from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.node.part import Part, PartState
+from atoll.launcher.parts import Places, at_once
+from atoll.launcher.reach import reaching
+from atoll.launcher.survey import left_off_in, recorded_places
+
+
+@dataclass
+class FoundRun:
+    """A run, as found at its places. See `found_run`."""
+
+    name: str
+    folder: RunFolder
+    store: str = ""
+    found: dict[str, dict[str, PartState]] = field(default_factory=dict)
+    """The parts at each place that has answered."""
+    left: dict[str, str] = field(default_factory=dict)
+    """The places where something may be left, and why."""
+    syncer: Part | None = None
+
+    def __post_init__(self) -> None:
+        self.places = Places(self.name, self.folder)
+        self._recorded: list[tuple[str, str]] = []
+        self._of_others: set[tuple[str, str]] = set()
+        """The names and places of parts that were found, but aren't this run's."""
+        self.syncer_on = ""
+
+    def find(self, known: Iterable[str]) -> None:
+        """Look at these places, and at those that `atoll up` has recorded. This can be repeated."""
+        self.found, self.left, self._recorded = {}, {}, recorded_places(self.folder)
+        at_once(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
+        given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
+        gone = {on for name, on in self._recorded if on in self.left and (name, on) in given_up}
+        self._recorded = [(name, on) for name, on in self._recorded if on not in gone]
+        self.left = {on: why for on, why in self.left.items() if on not in gone}
+        self.syncer_on = dict(self._recorded).get(SYNCER, "")
+        if self.syncer_on or not gone:
+            self._find_syncer()
+        run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
+        recorded_at = {on for _, on in self._recorded}
+        for on, states in self.found.items():
+            for name, state in list(states.items()):
+                is_stranger = on in recorded_at and (name, on) not in self._recorded
+                if is_stranger or (run_ids and state.is_of_other_run(run_ids)):
+                    del states[name]
+                    self._of_others.add((name, on))
+        if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
+            others = [folder.root.name for folder in folders_here()]
+            where = " or on ".join([str(self.folder.root), *self.found])
+            fix = "pass its file, its --dir, or the place of its syncer with --site"
+            if Path(f"{self.name}-output").is_dir():
+                fix = f"it may be down already, see {self.name}-output. If not, {fix}"
+            if others:
+                fix += f". The runs here are: {', '.join(others)}"
+            raise SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
+
+    def _find_syncer(self) -> None:
+        places = [on for on, parts in self.found.items() if SYNCER in parts]
+        if self.syncer_on:  # a site can't pose as the syncer
+            places = [on for on in places if on == self.syncer_on]
+        copies: dict[str, Part] = {}
+        for on in places:
+            with self.noting(on):
+                part = self.places[on].read_syncer()
+                if part is not None:
+                    copies[on] = part
+        if not copies:
+            return
+        # Places with one home folder all have a copy.
+        on = max(copies, key=lambda on: copies[on].table.on == on)
+        part = copies[on]
+        if part.run_id in self.folder.earlier_ids:
+            return  # from before the run lost its log
+        if self.folder.run_id not in ("", part.run_id):
+            raise SettingsError(
+                f"the run {self.name!r} on {on} isn't the one in {self.folder.root}. To end it "
+                "anyway, use --dir with a folder that is empty"
+            )
+        self.syncer, self.syncer_on = part, on
+
+    def _ask(self, on: str) -> None:
+        with self.noting(on):
+            self.found[on] = self.places[on].states()
+
+    @contextmanager
+    def noting(self, on: str) -> Iterator[None]:
+        """Note an engine's error, and go on."""
+        try:
+            yield
+        except EngineError as error:
+            self.left.setdefault(on, str(error))
+
+    def parts(self) -> dict[str, tuple[str, PartState]]:
+        """The place and the state of each part. Places with one home directory see each other's."""
+        found: dict[str, tuple[str, PartState]] = {}
+        for on, states in self.found.items():
+            for name, state in states.items():
+                if name not in found or state.is_active:
+                    found[name] = (on, state)
+        return found
+
+    def states(self) -> dict[str, PartState]:
+        """The same without the places."""
+        return {name: state for name, (_, state) in self.parts().items()}
+
+    def names_at(self, on: str) -> list[str]:
+        """The parts that are, or should be, at a place."""
+        recorded = (name for name, place in self._recorded if place == on)
+        names = dict.fromkeys([*self.found.get(on, ()), *recorded])
+        return [name for name in names if (name, on) not in self._of_others]
+
+    def state_now(self, name: str, on: str) -> PartState:
+        """Look at a part again. Raises EngineError."""
+        return self.places[on].states().get(name, PartState("stopped"))
+
+    @property
+    def is_by_hand(self) -> bool:
+        """Whether the user has started its syncer and sites, so that no engine knows them."""
+        return self.folder.invite.exists() and not self.folder.places.exists()
+
+    def invite(self) -> Invite | None:
+        """The run's invite, as an operator if its secret can be found. Raises SettingsError if the
+        syncer names places or a store that the user hasn't.
+        """
+        if self.folder.invite.exists():
+            return invite_at(self.folder.root)
+        if self.syncer is None:
+            # Every site can write the store, and so the invite in it.
+            return replace(find_invite(self.store), store=self.store) if self.store else None
+        invite = operators_invite(self.syncer)
+        claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
+        unnamed = [on for on in claimed if on not in (HERE, *self.found, *self.left)]
+        options = [f"--site {quote(on)}" for on in unnamed]
+        if invite.store not in ("", self.store):
+            options.append(f"--at {quote(invite.store.rpartition('/')[0])}")
+        if options:
+            raise SettingsError(
+                f"the syncer on {self.syncer_on} says that the run also uses other places. If "
+                f"these are yours, add them to this command: {printable(' '.join(options))}"
+            )
+        return invite
+
+    def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
+        """A context in which this machine can talk to the syncer."""
+        if self.syncer is not None:
+            return reaching(self.places[self.syncer_on], self.syncer, invite)
+        is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
+        blobs = self.folder.blobs() if is_log_here and not invite.store else None
+        return nullcontext(Watcher(invite, blobs))
+
+
+@contextmanager
+def found_run(name: str, folder: RunFolder, known: list[str], store: str) -> Iterator[FoundRun]:
+    """Find a run's parts. Raises SettingsError if there is no trace of it."""
+    run = FoundRun(name, folder, store)
+    with closing(run.places):
+        run.find(known)
+        yield run

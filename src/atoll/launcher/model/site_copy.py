@@ -1,0 +1,122 @@
+"""Reads the model from the copy that a site keeps on its disk
+(`learner/distributed/saved_shard.py`).
+
+Each process of the site has a folder, with its shard of every fragment. Dividing the model among
+the processes again tells which values are where. Every file is checked before any tensor is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import torch
+from safetensors import safe_open
+from torch import Tensor
+
+from atoll.common.protocol.model_files import model_files_in
+from atoll.launcher.model.parameters import LazyTensors, NotPublishedError, Parameters
+from atoll.learner.distributed.division import Box, Division, Placed
+from atoll.learner.distributed.saved_shard import (
+    DESCRIPTION,
+    READ_ERRORS,
+    ShardDescription,
+    about_shard,
+    fragment_file,
+    read_fragment,
+    share_done_in,
+)
+from atoll.tensors import Layout, TensorSpec
+
+
+class _Stretch(NamedTuple):
+    """Some of a tensor's values. `placed.at` counts from `start` in the file."""
+
+    file: Path
+    start: int
+    placed: Placed
+    box: Box
+
+
+def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = False) -> Parameters:
+    """Put the model together from the folders of a site's processes. Raises NotPublishedError."""
+    try:
+        shards = _newest_shards(folders, run_id)
+        first = shards[0][1]
+        layout = Layout.from_dict(first.layout)
+        division = Division(layout, [description.boxes for _, description in shards])
+        versions, stretches = _checked([folder for folder, _ in shards], division, first.run_id)
+        files = model_files_in(msgspec.json.encode(first.files))
+        fragments = range(layout.num_fragments)
+        done = max(share_done_in(fragment_file(shards[0][0], fragment)) for fragment in fragments)
+    except READ_ERRORS as error:
+        raise NotPublishedError(str(error)) from error
+    specs = {spec.name: spec for spec in layout.tensors}
+    dtypes = {} if fp32 else files.dtypes
+
+    def read(name: str) -> Tensor:
+        return _tensor(specs[name], stretches[name]).to(getattr(torch, dtypes.get(name, "float32")))
+
+    tensors = LazyTensors(specs, read)
+    return Parameters(first.run, layout, tensors, versions, "site's copy", files, done)
+
+
+def _newest_shards(
+    folders: Sequence[Path], run_id: str | None
+) -> list[tuple[Path, ShardDescription]]:
+    """Each process's folder, by rank. The site may have had more or fewer processes earlier."""
+    described = [folder for folder in folders if (folder / DESCRIPTION).exists()]
+    described.sort(key=lambda folder: (folder / DESCRIPTION).stat().st_mtime)
+    by_rank = {}
+    for folder in described:
+        description = msgspec.json.decode(
+            (folder / DESCRIPTION).read_bytes(), type=ShardDescription
+        )
+        if run_id in (None, description.run_id):
+            by_rank[description.rank] = (folder, description)
+    num_processes = by_rank[0][1].num_processes if 0 in by_rank else 1
+    for rank in range(num_processes):
+        if rank not in by_rank:
+            raise ValueError(f"the shard of process {rank} is missing")
+    return [by_rank[rank] for rank in range(num_processes)]
+
+
+def _checked(
+    folders: Sequence[Path], division: Division, run_id: str
+) -> tuple[tuple[int, ...], dict[str, list[_Stretch]]]:
+    """Check all files. Returns each fragment's version, and where each tensor's values are."""
+    versions: dict[int, tuple[int, str]] = {}
+    stretches: dict[str, list[_Stretch]] = {spec.name: [] for spec in division.layout.tensors}
+    for rank, folder in enumerate(folders):
+        about = about_shard(run_id, division, rank)
+        for fragment, portions in enumerate(division.portions(rank)):
+            file = fragment_file(folder, fragment)
+            try:
+                _, version = read_fragment(file, about)
+            except READ_ERRORS as error:
+                raise ValueError(f"fragment {fragment} of process {rank}: {error}") from error
+            if versions.setdefault(fragment, version) != version:
+                raise ValueError(f"its processes have different versions of fragment {fragment}")
+            start = 0
+            for portion in portions:
+                for placed in portion.placed:
+                    name = placed.slice.name
+                    stretches[name].append(
+                        _Stretch(file, start, placed, division.boxes[rank][name])
+                    )
+                start += portion.size
+    return tuple(version for version, _ in versions.values()), stretches
+
+
+def _tensor(spec: TensorSpec, stretches: list[_Stretch]) -> Tensor:
+    """Read a tensor's values from the files that hold them."""
+    flat = torch.empty(spec.numel, dtype=torch.float32, device="cpu")
+    for path, start, placed, box in stretches:
+        with safe_open(path, "pt") as file:
+            at = start + placed.at
+            values = file.get_slice("values")[at : at + placed.numel]
+        numbers = torch.arange(placed.slice.start, placed.slice.stop, device="cpu")
+        flat[box.position(numbers)] = values if placed.mask is None else values[placed.mask]
+    return flat.view(spec.shape)

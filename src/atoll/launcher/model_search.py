@@ -1,0 +1,250 @@
+"""Finds the model of a run that `atoll up` has started.
+
+The first source that has it counts:
+
+    1. the run's log, if this machine can read it: in a store, or in the run's folder here
+    2. the syncer, which sends the fewest bytes
+    3. the syncer's disk, for when the syncer no longer starts
+    4. the newest copy that a site has saved, for when that disk is gone
+
+"No model" lets `atoll down` delete the run. So that is only the answer if the run's log says so, or
+if no syncer has ever run. Anything else is an error.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from atoll.common.observe.dashboard.history import Past, load_history
+from atoll.common.observe.status import training_in_model
+from atoll.common.protocol.invite import Invite
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log.chain import VERSIONS
+from atoll.common.store.log.identity import RUN_ID
+from atoll.common.store.log.reader import has_begun, read_run
+from atoll.common.store.log.versions import stored_model
+from atoll.common.store.places import store_at
+from atoll.common.watcher import RefusedHereError, UnreachableError, history_of
+from atoll.core.method.state import INITIAL
+from atoll.core.reasons import ENDED
+from atoll.launcher.config.sites import HERE, SYNCER
+from atoll.launcher.core import ANSWER_S, POLL_S, START_S
+from atoll.launcher.engines.answers import PartFile
+from atoll.launcher.engines.calls import EngineError, NoModelError, last_line
+from atoll.launcher.engines.part_files import PartFiles
+from atoll.launcher.found_run import FoundRun
+from atoll.launcher.model.parameters import NotPublishedError, Parameters, from_store, from_syncer
+from atoll.launcher.model.site_copy import from_site_copy
+from atoll.launcher.node.part import Part, syncers_store
+from atoll.launcher.parts import about
+from atoll.launcher.site_news import NUM_LINES
+from atoll.launcher.survey import has_lost_log
+from atoll.launcher.verdict import last_heard, shown_time
+
+LINGER_S = 12.0
+"""Unless a site still needs it, a syncer exits within this time after the run's end."""
+COPY = "learners/{site}/*.model/*"
+"""The files of a site's copy, in the folder of its part, or of the run for a site that is here."""
+
+
+@dataclass(frozen=True)
+class _SavedCopy:
+    """A site's copy, before it is downloaded. `nodes` is empty for a site on this machine."""
+
+    site: str
+    saved_s: float
+    nodes: dict[PartFiles, list[PartFile]]
+
+
+@dataclass
+class ModelSearch:
+    """See `found_model`."""
+
+    run: FoundRun
+    fp32: bool
+    may_restart: bool
+    say: Callable[[str], None]
+    stack: ExitStack
+    """Holds the tunnels and the downloaded files, which the tensors are read from later."""
+    parameters: Parameters | None = None
+    past: Past = field(default_factory=Past)
+    """What the run's page shows. A site's copy doesn't have that."""
+    has_read_log: bool = False
+    log_error: str = ""
+    """Why the run's log couldn't be read. It may still exist, with a newer model than any copy."""
+
+    def search(self) -> None:
+        """Try each source in turn."""
+        run, invite = self.run, self.run.invite()
+        try:
+            if invite is not None:
+                self._try_log(invite)
+        except EngineError as error:
+            self.log_error = str(error)
+        if self.parameters is not None:
+            self.parameters = replace(
+                self.parameters,
+                share_done=self.past.status.get("share_done", 1.0),
+                merges_as_new=self.past.status.get("merges_as_new", False),
+                training=self.past.status.get("training", ""),
+                training_in_model=training_in_model(self.past.status),
+            )
+            return
+        if run.syncer is None and run.folder.was_fetched.exists():
+            return  # an earlier `down` may have removed the syncer, and left a site that was away
+        why_not = f"the run's log wasn't found on {run.syncer_on} (is its disk mounted?)"
+        why_not = self.log_error or (why_not if run.syncer_on else "its machine is gone")
+        # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
+        copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
+        has_seen_all = True
+        for copy in copies:
+            try:
+                parameters = self._read_copy(copy, invite)
+            except (EngineError, NotPublishedError) as error:
+                self.say(f"can't use the copy of the model at {copy.site}: {error}")
+                if isinstance(error, EngineError):
+                    has_seen_all = False
+                continue
+            heard = last_heard(run.states())
+            self.parameters = replace(
+                parameters, merges_as_new=heard.merges_as_new, training=heard.training
+            )
+            self.say(f"the syncer has no model to give: {why_not}")
+            self.say(f"using the copy that {copy.site} saved on {shown_time(copy.saved_s)}")
+            return
+        if not has_seen_all:
+            raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
+        if self.has_read_log:
+            return
+        if run.syncer_on in run.left or (run.left and not run.syncer_on):
+            raise EngineError("can't reach the syncer, which has the model")
+        if not run.syncer_on and any(run.found.values()):
+            raise EngineError("can't find the syncer: name its place with --site")
+        if copies or run.syncer is not None or run.folder.has_run.exists():
+            raise NoModelError(f"the syncer has no model ({why_not}), and no site has a whole copy")
+
+    # ------------------------------------------------------------ the syncer's log
+
+    def _try_log(self, invite: Invite) -> None:
+        run = self.run
+        if invite.store:
+            blobs = store_at(invite.store)
+            if run.syncer is not None and blobs.get(RUN_ID) is None:
+                raise EngineError(f"this machine doesn't see the run in {invite.store}: mount that")
+            self._read_log(invite, blobs)
+        elif run.syncer_on in ("", HERE) and run.folder.invite.exists():
+            self._read_log(invite, run.folder.blobs())
+        elif run.syncer is not None:
+            if has_lost_log(run.places[run.syncer_on], has_syncer_part=True):
+                return  # a syncer would begin a new log, which says that there is no model
+            try:
+                with about(SYNCER, run.syncer_on):
+                    self._ask_syncer(run.syncer, invite)
+            except (EngineError, RefusedHereError) as error:
+                nodes = run.places[run.syncer_on].files(SYNCER)
+                if not nodes:
+                    raise EngineError(str(error)) from error
+                if self.may_restart:
+                    self.say(f"{error}; reading its disk instead")
+                self._read_log(invite, self._download_log(nodes[0], invite))
+                if not self.has_read_log:
+                    raise EngineError(f"{error}. Its log is there, but can't be read") from error
+        elif run.syncer_on in run.left:
+            raise EngineError(run.left[run.syncer_on])
+
+    def _read_log(self, invite: Invite, blobs: Blobs) -> None:
+        if not has_begun(blobs):
+            self.has_read_log = not self.run.folder.has_run.exists()  # nothing has been lost
+            return
+        found = stored_model(read_run(blobs))
+        self.has_read_log, self.past = True, load_history(blobs)
+        if found is not None and len(found.chains) == found.layout.num_fragments:
+            self.parameters = from_store(invite, self.run.folder.root, blobs, self.fp32)
+
+    def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
+        engine = self.run.places[self.run.syncer_on]
+        if syncer.table.on != engine.on:
+            raise EngineError("its part.json is for another place")
+        if self.may_restart:  # a syncer exits when its run has ended, unless it starts after that
+            self.say("asking the syncer for the model")
+            syncer = msgspec.structs.replace(syncer, keeps_serving=True)
+            engine.stop(SYNCER)
+            engine.prepare(syncer, None)
+            engine.start(syncer)
+        watcher = self.stack.enter_context(self.run.reaching(invite))
+        limit_s = START_S if self.may_restart else ANSWER_S
+        while True:
+            poll = watcher.poll()
+            if poll.answers:
+                break
+            if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > limit_s:
+                said = engine.logs(SYNCER, NUM_LINES)
+                raise EngineError(f"it doesn't serve the model: {last_line(said)}", said)
+            time.sleep(max(POLL_S, engine.poll_s / 3))
+        if poll.status["phase"] == ENDED and not self.may_restart:
+            time.sleep(LINGER_S)
+            if not watcher.poll().answers:
+                raise EngineError("it has exited, because the run is over")
+        self.has_read_log = True
+        with suppress(UnreachableError):
+            self.past = history_of(watcher)
+        if poll.status["phase"] not in ("starting", INITIAL):
+            self.parameters = from_syncer(watcher.invite, self.fp32)
+
+    def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
+        """Copy the run's log, but of all the model's versions only the newest."""
+        there, here = syncers_store(invite.run, invite.run_id), self._new_folder()
+        files = [file for file in node.listed() if file.path.is_relative_to(there)]
+        names = {file: str(file.path.relative_to(there)) for file in files}
+        versions = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
+        node.download({file: here / names[file] for file in files if file not in versions})
+        blobs = store_at(str(here))
+        found = stored_model(read_run(blobs)) if has_begun(blobs) else None
+        chains = () if found is None else found.chains.values()
+        needed = {name for chain in chains for stored in chain.needed for name in stored.files}
+        node.download({file: here / names[file] for file in versions if names[file] in needed})
+        return blobs
+
+    # ------------------------------------------------------------ the sites' copies
+
+    def _copies(self) -> Iterator[_SavedCopy]:
+        for site, (on, _) in self.run.parts().items():
+            pattern, nodes = COPY.format(site=site), {}
+            with self.run.noting(on):
+                for node in self.run.places[on].files(site):
+                    nodes[node] = [file for file in node.listed() if file.path.match(pattern)]
+            times = [file.modified_s for files in nodes.values() for file in files]
+            times += [path.stat().st_mtime for path in self.run.folder.root.glob(pattern)]
+            if times:
+                yield _SavedCopy(site, max(times), nodes)
+
+    def _read_copy(self, copy: _SavedCopy, invite: Invite | None) -> Parameters:
+        root = self._new_folder() if copy.nodes else self.run.folder.root
+        for node, files in copy.nodes.items():
+            node.download({file: root / file.path for file in files})
+        folders = {path.parent for path in root.glob(COPY.format(site=copy.site))}
+        return from_site_copy(sorted(folders), invite.run_id if invite else None, self.fp32)
+
+    def _new_folder(self) -> Path:
+        # Not in /tmp, which is often too small for a model.
+        return Path(self.stack.enter_context(TemporaryDirectory(prefix=".atoll-", dir=".")))
+
+
+@contextmanager
+def found_model(
+    run: FoundRun, fp32: bool, may_restart: bool, say: Callable[[str], None]
+) -> Iterator[ModelSearch]:
+    """Find the run's model. Its `parameters` can be read inside the block, and are None if the run
+    has no model yet. Raises EngineError if the model can't be reached or is lost.
+    """
+    with ExitStack() as stack:
+        search = ModelSearch(run, fp32, may_restart, say, stack)
+        search.search()
+        yield search

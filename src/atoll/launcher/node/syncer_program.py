@@ -1,0 +1,107 @@
+"""What runs on the syncer's node: `atoll syncer`, as a job for the supervisor."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import time
+import tomllib
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from atoll.common.observe.status import load_status
+from atoll.common.protocol import site
+from atoll.common.protocol.private import replace_private
+from atoll.common.store import StoreError
+from atoll.core.outcomes import Refused
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.launcher.config.run_file import parse
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import HERE
+from atoll.launcher.node.endings import RUN_IS_OVER, STOPPED, Attempt, ExitReason
+from atoll.launcher.node.part import Part, syncers_folder
+from atoll.launcher.node.restarts import FailedStart, Restarts
+from atoll.launcher.node.state import StateFile
+from atoll.launcher.node.supervisor import CommandLine, Supervisor
+from atoll.threads import exit_on_crash, new_thread
+
+FENCED = 3
+"""The syncer's exit code if another one has taken over the run."""
+POLL_S = 60.0
+LEAVE_S = 40.0
+"""How long it gets to write a last snapshot."""
+
+
+def keep_syncer(part: Part, home: Path) -> ExitReason:
+    """Run the syncer on this node, in its folder `home`."""
+    if part.table.on == HERE:  # it uses the user's own run folder
+        folder = RunFolder(Path(part.table.folder))
+    else:
+        folder = RunFolder(home / syncers_folder(part.run_id))
+        for name, text in part.files.items():
+            (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
+            replace_private(folder.root / name, text.encode())
+    folder.begin(parse(tomllib.loads(part.settings)))
+    job = SyncerJob(part, folder)
+    if part.max_alone_s and not part.keeps_serving:
+        new_thread("needless", job.stop_if_needless, on_crash=exit_on_crash).start()
+    # Another node would rarely help: it needs no GPU, and mostly fails because its store is away.
+    restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
+    return Supervisor(job, restarts, StateFile(home)).run()
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerJob:
+    """A `Supervised`. Unlike a trainer's, the syncer's exit code can be trusted."""
+
+    part: Part
+    folder: RunFolder
+
+    def command(self) -> CommandLine:
+        """See `Supervised`."""
+        words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
+        placement = {site.PLACEMENT: self.part.placement} if self.part.has_store else {}
+        return CommandLine(words, dict(os.environ) | placement, leave_s=LEAVE_S)
+
+    def why_not_joining(self, attempt: Attempt) -> str:
+        """See `Supervised`."""
+        return "Atoll is still loading"
+
+    def joined(self) -> None:
+        """See `Supervised`. The syncer logs that itself."""
+
+    def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
+        """See `Supervised`."""
+        if attempt.status == FENCED:
+            return ExitReason(site.MISTAKE, "another syncer has taken over the run")
+        if attempt.status == site.MISTAKE:
+            outcome = attempt.outcome
+            why = outcome.why if isinstance(outcome, Refused) else "see the syncer's error above"
+            return ExitReason(site.MISTAKE, why)
+        has_exited = attempt.status == 0 or attempt.is_stopped
+        if has_exited and not self.part.keeps_serving and self._saved_phase() == ENDED:
+            return RUN_IS_OVER
+        if attempt.is_stopped and self._saved_phase() == SUSPENDED:
+            return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
+        if attempt.is_stopped:
+            return STOPPED
+        # It only has to answer, and its errors are temporary unless they say otherwise.
+        return replace(attempt.as_failure(has_progressed=attempt.has("joined")), is_outage=True)
+
+    def stop_if_needless(self) -> None:
+        """Otherwise a syncer would stay for ever if it was restarted after the run's end, or if the
+        run is suspended.
+        """
+        needed_s = time.monotonic()
+        while time.monotonic() - needed_s < self.part.max_alone_s:
+            time.sleep(min(POLL_S, self.part.max_alone_s / 4))
+            if self._saved_phase() not in (ENDED, SUSPENDED):
+                needed_s = time.monotonic()
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    def _saved_phase(self) -> str | None:
+        with suppress(StoreError):
+            return load_status(self.folder.blobs()).get("phase")
+        return None

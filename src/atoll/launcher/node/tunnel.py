@@ -1,0 +1,169 @@
+"""Keeps a port forwarded: from a site to the syncer's machine, or from the user's machine.
+
+The site's key is made for the run. The SSH server lets it reach the syncer's port and nothing else
+(`authorized_line`). The traffic inside has TLS too, because other users of either machine can
+connect to the forwarded port.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import cycle
+from pathlib import Path
+from typing import Self
+
+from cryptography.hazmat.primitives import serialization as formats
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from atoll.common.links.proxy import proxy_for
+from atoll.common.protocol.private import replace_private
+from atoll.launcher.config.run_folder import LOOPBACK
+from atoll.launcher.node.part import SshTunnel
+from atoll.threads import exit_on_crash, new_thread
+
+CONNECT_S = 5
+SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServerAliveInterval=5")
+WAIT_FOR_STDIN = "cat >/dev/null"
+"""What a tunnel's session runs. It ends when the process that opened the tunnel dies."""
+BEAT_S = 5.0
+WAIT_FOR_BEATS = "exec bash -c " + shlex.quote(
+    "while read -rt 30 _; code=$?; ((code == 0)); do :; done; ((code < 128)) || kill $PPID"
+)
+"""The same for a tunnel that listens at the server. If the client goes to sleep, the server would
+keep the port for hours, and refuse the client's next tunnel. So this ends its own connection."""
+PAUSE_S, LONGEST_PAUSE_S = 0.5, 10.0
+ALIAS = "atoll-syncer"
+IGNORING_SIGNALS = ("sh", "-c", 'trap "" TERM INT; exec "$@"', "sh")
+"""Schedulers send SIGTERM to every process, but the learner needs the tunnel to leave."""
+THROUGH_PROXY = (
+    f"-oProxyCommand={shlex.quote(sys.executable)} -m atoll.common.links.proxy %h %p",
+    "-oProxyUseFdpass=yes",
+)
+
+
+def new_key() -> str:
+    """A private key in OpenSSH's format."""
+    return (
+        Ed25519PrivateKey.generate()
+        .private_bytes(formats.Encoding.PEM, formats.PrivateFormat.OpenSSH, formats.NoEncryption())
+        .decode()
+    )
+
+
+def public_key(key: str) -> str:
+    """The public half of `new_key`."""
+    public = formats.load_ssh_private_key(key.encode(), None).public_key()
+    return public.public_bytes(formats.Encoding.OpenSSH, formats.PublicFormat.OpenSSH).decode()
+
+
+def authorized_line(public: str, port: int, comment: str) -> str:
+    """The line for `authorized_keys`. Listening can't be forbidden, only limited to one port."""
+    ports = f'permitopen="{LOOPBACK}:{port}",permitlisten="{LOOPBACK}:1"'
+    return f'restrict,port-forwarding,{ports},command="{WAIT_FOR_STDIN}" {public} {comment}'
+
+
+def forwarding(local_port: int, port: int) -> list[str]:
+    """The options of ssh that forward a local port to the syncer's."""
+    return ["-oExitOnForwardFailure=yes", "-L", f"{LOOPBACK}:{local_port}:{LOOPBACK}:{port}"]
+
+
+def listening(port: int) -> list[str]:
+    """The options of ssh that forward a port of the server to the same one here."""
+    return ["-oExitOnForwardFailure=yes", "-R", f"{LOOPBACK}:{port}:{LOOPBACK}:{port}"]
+
+
+def commands_to_relay(ports: tuple[int, int]) -> list[list[str]]:
+    """The relay's port is on Slurm's login node. Other sites have it themselves."""
+    login = os.environ.get("SLURM_SUBMIT_HOST")
+    ssh = [*IGNORING_SIGNALS, *SSH, "-oStrictHostKeyChecking=accept-new", *forwarding(*ports)]
+    return [[*ssh, login, WAIT_FOR_STDIN]] if login else []
+
+
+def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> list[list[str]]:
+    """The commands that may open a site's tunnel. Writes the files that they need."""
+    key, hosts = folder / "tunnel.key", folder / "tunnel.hosts"
+    replace_private(key, tunnel.key.encode())
+    known = "".join(f"{ALIAS} {line}\n" for line in tunnel.host_keys.splitlines())
+    replace_private(hosts, known.encode())
+    ssh = [*IGNORING_SIGNALS, *SSH, "-F", "none", "-i", str(key)]
+    ssh += ["-oIdentitiesOnly=yes", f"-oHostKeyAlias={ALIAS}", f'-oUserKnownHostsFile="{hosts}"']
+    ssh += [f"-oStrictHostKeyChecking={'yes' if known else 'accept-new'}", "-l", tunnel.user]
+    jumps: list[list[str]] = [[]]
+    login = os.environ.get("SLURM_SUBMIT_HOST")
+    if login:  # compute nodes often have no route out
+        jump = [*SSH, "-oStrictHostKeyChecking=accept-new", "-W", "[%h]:%p", login]
+        jumps.append([f"-oProxyCommand={shlex.join(jump)}"])
+    commands = []
+    for host, port in tunnel.routes:
+        for jump in jumps:
+            way = jump or (THROUGH_PROXY if proxy_for(host) else ())
+            commands.append(
+                [*ssh, *forwarding(*ports), *way, "-p", str(port), host, WAIT_FOR_STDIN]
+            )
+    return commands
+
+
+class Forward:
+    """A context in which one of these commands runs. When it exits, the next one is started."""
+
+    def __init__(self, commands: Sequence[Sequence[str]]) -> None:
+        self._commands = commands
+        self._errors: dict[int, str] = {}
+        self._closing = threading.Event()
+        self._thread = new_thread("tunnel", self._keep, on_crash=exit_on_crash)
+
+    @property
+    def why_not(self) -> str:
+        """What the commands said when they failed. Empty until each has failed."""
+        errors = dict(self._errors)
+        has_tried_all = len(errors) == len(self._commands)
+        return "; ".join(dict.fromkeys(errors.values())) if has_tried_all else ""
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closing.set()
+        self._thread.join()
+
+    def _beat_until_exit(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stdin is not None
+        os.set_blocking(process.stdin.fileno(), False)  # not every command reads it
+        beat_s = time.monotonic()
+        while not self._closing.wait(PAUSE_S) and process.poll() is None:
+            if time.monotonic() > beat_s + BEAT_S:
+                beat_s = time.monotonic()
+                with suppress(BrokenPipeError):
+                    process.stdin.write(b"\n")
+
+    def _keep(self) -> None:
+        pause_s = 0.0
+        for number, command in cycle(enumerate(self._commands)):
+            began_s = time.monotonic()
+            with (
+                tempfile.TemporaryFile() as said,
+                subprocess.Popen(
+                    command, bufsize=0, stdin=subprocess.PIPE, stdout=said, stderr=said
+                ) as process,
+            ):
+                self._beat_until_exit(process)
+                process.kill()
+                said.seek(0)
+                lines = said.read().decode(errors="replace").strip().splitlines()
+                # With a proxy, ssh's own last lines only say that our helper has failed.
+                lines = [line for line in lines if "HTTPS_PROXY" in line] or lines
+                self._errors[number] = lines[-1] if lines else f"{command[0]} has exited"
+            # SSH servers lock out addresses that fail too often.
+            has_worked = time.monotonic() - began_s > LONGEST_PAUSE_S
+            pause_s = 0.0 if has_worked else min(LONGEST_PAUSE_S, pause_s + PAUSE_S / 2)
+            if self._closing.wait(pause_s):
+                return

@@ -1,0 +1,106 @@
+"""`attach`: turns a training loop into a learner, without calls inside the loop.
+
+A torch hook detects each optimizer step, so gradient accumulation and steps skipped by a GradScaler
+need no special handling. Another hook counts the tokens that go through the model. Tokens from a
+skipped step count towards the next one. The loop doesn't check whether the run is over, so the
+optimizer's hook ends it with an exception, `TrainingOver`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from atoll.common.protocol.invite import Invite
+from atoll.core.job import Data, Job
+from atoll.core.settings import Training
+from atoll.learner.adapter.forwards import after_each_step
+from atoll.learner.adapter.site import Site
+from atoll.learner.dataloader.loaders import data_of
+from atoll.learner.errors import JoinError, TrainingOver, short_traceback
+from atoll.learner.learner import Learner
+from atoll.learner.site_options import SiteOptions
+
+LAST_LINE = (
+    "the run is over, so the script exits here. To run the code after the loop too, use "
+    "`with atoll.attach(...):`"
+)
+NOT_DIVIDED = (
+    "this site has to step after every {} batches, and not {}, but the loop hasn't asked: write "
+    "`with atoll.attach(...) as learner:`, and use learner.assignment.accumulation in the loop"
+)
+log = logging.getLogger("atoll.learner")
+
+
+@short_traceback
+def attach(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    *,
+    loader: DataLoader[Any] | None = None,
+    epochs: float = 0,
+    steps: int = 0,
+    accumulation: int = 1,
+    training: Training = "supervised",
+    steps_done: int = 0,
+    invite: str | Path | Invite = "",
+    name: str = "",
+    tokenizer: Any = None,
+    options: SiteOptions | None = None,
+) -> Learner:
+    """Turn the training loop that follows into a learner.
+
+    Call it right before the loop, with the same model object that the loop calls. If you have
+    several models, as in a GAN, pass them as one `nn.ModuleList`. If you have several optimizers,
+    list them in the order in which they step.
+
+    **Say what the loop would do alone**, and the sites divide that: its training `loader`, its
+    length in `epochs` or optimizer `steps`, and its `accumulation`. The loop then has to use
+    `learner.assignment.accumulation` in place of its own. Without a length, the run needs
+    `--steps`. `training="reinforcement"` keeps the batch and the rate as they are. `steps_done` are
+    the steps in a checkpoint that you have loaded.
+
+    `tokenizer` is included when the model is exported. The other arguments are those of `join`.
+
+    Use it in a `with` block. When the run is over, the block ends, and the script continues after
+    it. Without `with`, the script exits with code 0 at that point, unless it catches
+    `KeyboardInterrupt`. If the loop ends before the run does, the learner sends its remaining work
+    when the block ends.
+
+    If the model doesn't return its loss, report it with `learner.show(loss=loss)`.
+    """
+    site = _AttachedSite(invite, name, options)
+    data = Data() if loader is None else data_of(loader)
+    job = Job(data, accumulation, steps, epochs, training)
+    if job != Job():
+        site.assign(job)
+    learner = site.join(model, optimizer, steps_done=steps_done, tokenizer=tokenizer)
+    if loader is not None:
+        site.share(loader)
+    is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
+    for module in list(model.children()) if is_list else [model]:
+        site.watch(module)
+    is_divided = job != Job() and site.assignment.accumulation < accumulation
+
+    @short_traceback
+    def report_step() -> None:
+        if is_divided and not learner.has_read_assignment:
+            raise JoinError(NOT_DIVIDED.format(site.assignment.accumulation, accumulation))
+        if not site.step():
+            if not learner.is_in_block:
+                log.warning(LAST_LINE)
+            raise TrainingOver
+
+    after_each_step(learner, report_step)
+    return learner
+
+
+class _AttachedSite(Site):
+    def _leave_if_told(self) -> None:
+        """The script's own lines after the block decide what to save."""

@@ -1,0 +1,56 @@
+"""Says so if a batch that should be divided isn't, judging by what the model has received."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from torch import Size
+
+from atoll.core.job import Job
+from atoll.core.placeholders import Marks
+from atoll.core.workload.changes import TURN_OFF
+
+UNSLICED_STEPS = 8
+"""After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
+NOT_SLICED = (
+    "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
+    f"rows that its loader draws. {TURN_OFF}"
+)
+WRONG_MARK = (
+    "{batch:N} has become %d, but that is neither the size of this training's batches nor their "
+    "number in a step. So the batch may not be divided: move the mark to one of those"
+)
+log = logging.getLogger("atoll.learner")
+
+
+class DivisionCheck:
+    """Call `stepped` after each step."""
+
+    def __init__(self, job: Job, marks: Marks) -> None:
+        self._job, self._marks = job, marks
+        self._first_size: tuple[int, int] | None = None
+        self._num_unsliced = 0
+
+    def stepped(self, shapes: Sequence[Size], is_sliced: bool, num_prefetched: int) -> None:
+        """`shapes` are those of the step's batches. Slices only begin after the first step."""
+        if not shapes:
+            return
+        # The first dimension may be the time, and the size may vary with padding, so use both.
+        # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
+        rows, size = [shape[0] for shape in shapes], max(shape.numel() for shape in shapes)
+        if self._first_size is None:
+            self._first_size = max(rows), size
+            self._check_mark(rows)
+        is_whole = max(rows) >= self._first_size[0] and size >= self._first_size[1]
+        self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
+        if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
+            log.warning(NOT_SLICED)
+
+    def _check_mark(self, rows: list[int]) -> None:
+        job = self._job
+        stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
+        numbers = {*rows, len(rows), sum(rows), *stated}
+        numbers |= {number * job.replicas for number in numbers}
+        if self._marks.division > 1 and self._marks.batch not in numbers:
+            log.warning(WRONG_MARK, self._marks.batch)

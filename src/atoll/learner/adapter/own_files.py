@@ -1,0 +1,166 @@
+"""Keeps the trainers of one run from overwriting each other's results.
+
+Sites that are `here` share a working folder. The first to ask for an output folder keeps it, also
+after a restart. The others write beside it: `out`, `out-b`, `out-c`. And only the run's first site
+pushes to a model hub.
+
+A site that is `here` also notes which of its results look like configs, such as `metrics.json`.
+Otherwise `atoll up` would take them for the user's edits (`launcher/experiment.py`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+import sys
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from atoll.common.protocol import site
+from atoll.common.protocol.limits import LONGEST_REMARK
+from atoll.learner.patching import wrap
+
+RESULTS = (".json", ".yaml", ".yml", ".csv", ".pt", ".pth", ".bin", ".ckpt", ".pkl")
+WRITE_S = 5.0
+"""A file that changes later than this after a command has opened it was edited by the user."""
+
+SHARED_FILE = (
+    "%s also writes %s, so the two may overwrite each other's results. Give each site its own "
+    "output folder, with {site} in the command"
+)
+FIRST_PUSHES = "only the run's first site pushes to the hub"
+EACH_PUSHES = "the script may push to the hub at every site, and then the last push stays"
+OUTPUT_OPTION = re.compile(r"--(out|output|save)([_-]?(dir|folder|path))?")
+
+log = logging.getLogger("atoll.learner")
+_moved: dict[str, str] = {}
+"""What to say about each folder that was chosen in place of the wanted one."""
+_remarks: list[str] = []
+_shared: list[Path] = []
+"""The file that was warned of. One is enough."""
+
+
+def own_folder(wanted: str) -> str:
+    """The output folder that this site may write to. It differs from the wanted one if `atoll up`
+    has started another site on this machine that writes there.
+    """
+    folder = _claimed_folder(wanted)
+    note_if_moved(folder)
+    return folder
+
+
+def _claimed_folder(wanted: str) -> str:
+    if site.CLAIMS not in os.environ or "://" in wanted:
+        return wanted
+    name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
+    owner = _first_to_claim(_claim_on(path, Path(os.environ[site.CLAIMS])))
+    if owner == name:
+        return wanted
+    # Beside the working folder would be outside the user's project.
+    own = path / name if path == Path.cwd() else path.with_name(f"{path.name}-{name}")
+    _moved[str(own)] = f"it writes to {os.path.relpath(own)}, because {owner} writes to {wanted}"
+    return str(own)
+
+
+def note_if_moved(folder: str) -> None:
+    """Call this for a folder that is really used. Some libraries make arguments that they don't."""
+    if folder in _moved:
+        _remarks.append(_moved.pop(folder))
+
+
+def note_options() -> None:
+    """For a script that Atoll doesn't know: see what its command line says about its results."""
+    words = [part for word in sys.argv for part in word.split("=", 1)]
+    for option, value in pairwise(words):
+        if OUTPUT_OPTION.fullmatch(option) and site.CLAIMS in os.environ:
+            owner = _first_to_claim(_claim_on(Path(value), Path(os.environ[site.CLAIMS])))
+            if owner != os.environ[site.NAME]:
+                _remarks.append(SHARED_FILE % (owner, f"to {value}"))
+    if site.KEEPS_OFF_HUB in os.environ and {"--push_to_hub", "--push-to-hub"} & {*words}:
+        _remarks.append(EACH_PUSHES)
+
+
+def remarks() -> str:
+    """What is special about this site's files, for its `Plan`."""
+    return "; ".join(dict.fromkeys(_remarks))[:LONGEST_REMARK]
+
+
+def warn_of_push() -> None:
+    """This process is about to write to a hub."""
+    if site.KEEPS_OFF_HUB in os.environ:
+        log.warning(EACH_PUSHES)
+
+
+def _first_to_claim(claim: Path) -> str:
+    with suppress(FileExistsError):
+        claim.symlink_to(os.environ[site.NAME])  # a link is created together with its content
+    return str(claim.readlink())
+
+
+def _claim_on(path: Path, claims: Path) -> Path:
+    return claims / hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
+
+
+def note_written_files() -> None:
+    """From now on, note the files that this process opens for writing."""
+
+    def note(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            name = str(arguments[0])
+            if name.endswith((".json", ".yaml", ".yml")):
+                with suppress(OSError):  # an error here would fail the script's own call
+                    _claim_on(Path(name), claims).touch()
+            if name.endswith(RESULTS):
+                warn_if_shared(name)
+
+    if site.CLAIMS in os.environ:
+        claims = Path(os.environ[site.CLAIMS])
+        sys.addaudithook(note)
+
+
+def warn_if_shared(file: str | os.PathLike[str]) -> None:
+    """This process is about to write a result. Warn if another site has written the same file."""
+    if site.CLAIMS not in os.environ:
+        return
+    with suppress(OSError):  # an error here would fail the script's own call
+        path = Path(file).resolve()
+        # Caches are shared on purpose. Like Atoll's own folders, they are hidden, or elsewhere.
+        roots = [Path.cwd(), *(Path(word).resolve() for word in sys.argv if word.startswith("/"))]
+        below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
+        if not below or any(part.startswith(".") for part in below[0].parts):
+            return
+        claim = _claim_on(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote")
+        owner = _first_to_claim(claim)
+        if owner != os.environ[site.NAME] and not _shared:
+            _shared.append(path)
+            log.warning(SHARED_FILE, owner, file)
+
+
+def is_result(path: Path, claims: Path) -> bool:
+    """Whether a site has written this file as it is now."""
+    with suppress(OSError):
+        return path.stat().st_mtime < _claim_on(path, claims).stat().st_mtime + WRITE_S
+    return False
+
+
+def separate_arguments(args: Any) -> None:
+    """Adapt a Trainer's arguments, before anything is derived from them."""
+    wanted = str(args.output_dir or "trainer_output")  # the library's default
+    if site.KEEPS_OFF_HUB in os.environ and args.push_to_hub:
+        args.push_to_hub = False
+        _remarks.append(FIRST_PUSHES)
+    own = _claimed_folder(wanted)
+    if own != wanted:
+        args.output_dir = own
+        if args.push_to_hub:  # by default, the repository is named after the folder
+            args.hub_model_id = args.hub_model_id or Path(wanted).absolute().name
+
+
+def keep_off_hub(owner: type) -> None:
+    """Disable a class's `push_to_hub`, unless this is the site that pushes."""
+    if site.KEEPS_OFF_HUB in os.environ:
+        wrap(owner, "push_to_hub", lambda *_, **__: log.warning(FIRST_PUSHES))

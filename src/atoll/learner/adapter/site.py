@@ -1,0 +1,407 @@
+"""`Site`: what an adapter for a trainer is written with. docs/adapters.md is the guide.
+
+A batch has to be divided before the trainer builds its loop, and the model may only exist later.
+So there are two moments, `assign` and `join`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from atoll.common.protocol import site
+from atoll.common.protocol.invite import Invite, read_invite
+from atoll.common.protocol.limits import LONGEST_REMARK
+from atoll.core.job import WHOLE, Assignment, Job, assign
+from atoll.core.outcomes import Refused
+from atoll.core.placeholders import UNMARKED, Marks, division_of, for_loop, for_trainer
+from atoll.core.plans import Plan, Remarks
+from atoll.learner.adapter import own_files
+from atoll.learner.adapter.division_check import DivisionCheck
+from atoll.learner.adapter.final_model import install_final_model, tell_loop_has_ended
+from atoll.learner.adapter.forwards import Forwards, num_tokens
+from atoll.learner.adapter.inputs import Inputs
+from atoll.learner.dataloader.dealing import Dealer
+from atoll.learner.dataloader.draws import is_stream, num_prefetched
+from atoll.learner.dataloader.loaders import inner_loader
+from atoll.learner.dataloader.streams import StreamSeat, divide_stream, seat_of
+from atoll.learner.device_scalars import Scalar
+from atoll.learner.errors import JoinError, short_traceback
+from atoll.learner.join import LocalModel, count_processes, join_with, terms_of, unwrapped
+from atoll.learner.learner import Learner
+from atoll.learner.library import Library
+from atoll.learner.run_terms import RunTerms
+from atoll.learner.site_options import SiteOptions
+
+TOO_LARGE_STEPS = 3
+"""One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
+NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
+NO_CLIPPING = 1e18
+LENGTH_TWICE = (
+    "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
+    "Write the number without a mark"
+)
+
+
+class Site:
+    """One site of a run, for a trainer. `invite`, `name` and `options` are those of `atoll.join`.
+    Under `atoll up` and `atoll run`, you need none of them. Errors name the `library`.
+
+    If the site has several processes, all of them make the same calls.
+    """
+
+    job: Job
+    """After `assign`: the job, with what Atoll has filled in and the user has corrected."""
+    assignment: Assignment
+    """After `assign`: what this site does."""
+    learner: Learner
+    """After `join`."""
+
+    def __init__(
+        self,
+        invite: str | Path | Invite = "",
+        name: str = "",
+        options: SiteOptions | None = None,
+        library: Library | None = None,
+    ) -> None:
+        # A trainer only joins after loading its model and its data, so check the invite now. A
+        # missing file isn't an error yet: with several processes, only the first one needs it.
+        if invite and not isinstance(invite, Invite) and Path(invite).exists():
+            read_invite(Path(invite))
+        self._invite, self._name, self._options = invite, name, options or SiteOptions()
+        self._library = library
+        self._terms: RunTerms | None = None
+        """None until the site has a job."""
+        self._guesses, self._marks = "", UNMARKED
+        self._pause: ExitStack | None = None
+        self._finds_loader = False
+        """Whether the dealer finds the training loader by itself."""
+        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
+        self._is_over = False
+        self._best = ""
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether `learner` exists. A trainer may evaluate or log before that."""
+        return hasattr(self, "learner")
+
+    # ------------------------------------------------------------ before the loop
+
+    @short_traceback
+    def assign(self, job: Job) -> Assignment:
+        """State the job, and get this site's part of it. Call this before the trainer computes
+        anything from its accumulation. It waits for the syncer, and raises `JoinError`.
+        """
+        site.refuse_second_training()
+        _check(job)
+        self._terms = terms = terms_of(self._invite, self._name, self._options)
+        same_data = self._options.same_data
+        num_peers = 1 if same_data is None else dist.get_world_size(same_data)
+        self.job = replace(
+            job,
+            data=replace(job.data, source=job.data.source or os.environ.get(site.DATA_SOURCE, "")),
+            epochs=float(job.epochs),
+            training=job.training if terms.job.training == "auto" else terms.job.training,
+            replicas=job.replicas or count_processes() // num_peers,
+            clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
+        )
+        self._marks = Marks.from_text(os.environ.get(site.MARKS, ""))
+        if self._marks.is_shortened and not job.ends_itself:
+            site.refuse(LENGTH_TWICE)
+        self.assignment = assign(self.job, replace(terms.rules, marks=self._marks))
+        return self.assignment
+
+    @short_traceback
+    def join(
+        self,
+        model: nn.Module | None,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
+        *,
+        steps_done: int = 0,
+        folder: str | Path = "",
+        tokenizer: Any = None,
+        params: Mapping[str, Tensor] | None = None,
+    ) -> Learner:
+        """Join as `atoll.join` does, once any checkpoint is loaded.
+
+        `steps_done` are the optimizer steps in that checkpoint. If this is the run's first site,
+        the run only trains what is left. `folder` is the trainer's own output folder, in which the
+        site may keep its copy of the model.
+        """
+        plan = None
+        if self._terms is not None:
+            self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
+            advice = _advice(self.job, self.assignment, self._terms.protocol.M)
+            remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
+            plan = Plan(self.job, self.assignment, remarks)
+        self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
+        options = _with_copy_in(str(folder), self._options)
+        self.learner = join_with(plan, self._local, self._invite, self._name, options)
+        group = self.learner.data_group
+        key = self.learner.terms.checksum_key if group.group == 0 else ""
+        self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
+        self._forwards = Forwards(self.learner, self._inputs)
+        self._plan = plan or Plan()
+        self._dealer = Dealer(self.learner, self._plan.job, self._plan.assignment)
+        self.learner.hooks.append(self._dealer)
+        self._seats: list[StreamSeat] = []
+        self._pause, self._is_over = None, False
+        self._division = DivisionCheck(self._plan.job, self._marks)
+        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
+        return self.learner
+
+    def share(self, loader: DataLoader[Any]) -> None:
+        """Make the training loader read this site's rows, as `assignment.reading` says.
+
+        Call this after `join`, and before the loop makes the loader's iterator. If the trainer
+        makes a new loader for an epoch, call it again. The loader keeps its length, but stops
+        early if the run's `epoch` is over.
+        """
+        if not isinstance(loader, DataLoader):  # such as a list of batches, which `data_of` takes
+            return  # type: ignore[unreachable]
+        inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
+        if is_stream(loader):
+            batch_rows = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
+            seat = self._take_seat(batch_rows, num_prefetched(loader))
+            divide_stream(loader, seat, self.learner.incarnation)
+        else:
+            self._dealer.share(loader)
+
+    def share_batches(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """In place of `share`, for a stream of batches that is no `DataLoader`: those of this site.
+        If the trainer has loaded a checkpoint, the stream has to go on from there by itself.
+        """
+        seat = self._take_seat(batch_rows=1, num_ahead=0)
+        if self._plan.job.steps_done:
+            seat.skip = 0
+        return seat.rows_of(batches)
+
+    def _take_seat(self, batch_rows: int, num_ahead: int) -> StreamSeat:
+        seat = seat_of(self.learner, self._plan.assignment, batch_rows, num_ahead)
+        if self._num_steps:  # a new loader for another epoch
+            seat.skip = 0
+        self._seats.append(seat)
+        self.learner.keep_alive_by(lambda: seat.num_skipped)
+        return seat
+
+    def watch(self, model: nn.Module) -> None:
+        """Count the tokens that go into this module, and take the loss from its output if it has
+        one. Otherwise pass each batch to `begin_batch`, or the tokens to `step`.
+        """
+        self._forwards.watch(model)
+
+    # ------------------------------------------------------------ in the loop
+
+    def begin_batch(self, batch: object = None) -> None:
+        """Call this before training on each batch. It ends a `pause`, counts the tokens in `batch`,
+        and lets Atoll check that the trainer uses the assigned accumulation.
+        """
+        self.resume()
+        self._num_batches += 1
+        self._tokens += num_tokens(batch)
+        self._inputs.see(batch)
+        self._dealer.epochs.begin_batch()
+
+    def step(self, *, loss: Scalar | None = None, tokens: int = 0, applied: bool = True) -> bool:
+        """Call this after each optimizer step, when no backward pass is pending. It may change the
+        model's weights. The trainer has to stop if this returns False, and not before.
+
+        `loss` is the step's mean loss. Pass `applied=False` if a GradScaler has skipped the step.
+        If `atoll up` or `atoll run` has told the site to stop, this ends the process.
+        """
+        self._check_step()
+        self._observe_step()
+        counted_tokens = self._counted_tokens()
+        loss = self._forwards.loss if loss is None else loss
+        self._is_over = not self.learner.step(
+            tokens=tokens or counted_tokens, loss=loss, applied=applied
+        )
+        if self._is_over:
+            self._leave_if_told()
+        self._dealer.stepped()
+        for seat in self._seats:
+            seat.stepped(self.learner.heard)
+        return not self._is_over
+
+    def _observe_step(self) -> None:
+        seat = self._seats[-1] if self._seats else None
+        # Sites in different passes over the data may well have the same batches.
+        shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
+        # With `share`, slices begin at once, so there is no whole step to compare with.
+        is_sliced = self._finds_loader and self.learner.heard.part != WHOLE
+        self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
+        self._dealer.slicer.stepped()
+        self.learner.received = self._inputs.received._replace(
+            stream_row=seat.row if seat else 0, sliced=self._dealer.slicer.progress
+        )
+
+    def _counted_tokens(self) -> int:
+        tokens, self._tokens = self._tokens, 0
+        return tokens + self._forwards.end_step()
+
+    def _check_step(self) -> None:
+        """Raise if the trainer doesn't do what it was assigned."""
+        num_batches, self._num_batches = self._num_batches, 0
+        self._num_steps += 1
+        if self._terms is None:
+            return
+        if self._is_over:
+            raise self._misfit("the trainer went on after `step` had returned False")
+        if self._pause is not None:
+            raise self._misfit("the trainer took a step during a `pause`")
+        must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
+        if must_have_read and self.learner.ignores_leases:
+            raise self._misfit(NOT_READ)
+        assigned = self.assignment.accumulation
+        is_too_large = num_batches > assigned and assigned < self.job.accumulation
+        self._num_too_large = self._num_too_large + 1 if is_too_large else 0
+        if self._num_too_large == TOO_LARGE_STEPS:
+            raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
+
+    def _misfit(self, how: str) -> JoinError:
+        if self._library is not None:
+            return self._library.changed(how)
+        site.report(Refused(how))
+        return JoinError(how)
+
+    def _leave_if_told(self) -> None:
+        """Otherwise the script would go on to save or publish an unfinished model."""
+        if site.is_supervised() and not self.learner.has_ended:
+            self.learner.close(is_done=False)
+            raise SystemExit(site.TOLD_TO_STOP)
+
+    def pause(self, what: str = "evaluation") -> None:
+        """Call this before the trainer evaluates or saves. The model then has the merged weights
+        without this site's latest work, and the run doesn't wait for this site.
+
+        It does nothing before `join`, after `close`, or during another pause.
+        """
+        if self._pause is None and self.has_joined and not self.learner.is_closed:
+            self._pause = ExitStack()
+            self._pause.enter_context(self.learner.merged(what))
+
+    def resume(self) -> None:
+        """End a `pause`, if there is one."""
+        pause, self._pause = self._pause, None
+        if pause is not None:
+            pause.close()
+
+    def keep_alive(self) -> None:
+        """Call this after each batch of an evaluation, so that a long one isn't taken for a hang.
+        With `watch`, each forward pass does that.
+        """
+        if self.has_joined:
+            self.learner.keep_alive()
+
+    def note_best(self, path: str, loss: Scalar) -> None:
+        """Say which of the trainer's checkpoints is its best so far, for the run's summary. The
+        sites' checkpoints are compared by `loss`, so negate a score that should be high.
+        """
+        if path != self._best and math.isfinite(float(loss)):
+            inside = os.path.relpath(path)
+            site.tell("best", f"{float(loss)} {path if inside.startswith('..') else inside}")
+        self._best = path
+
+    @property
+    def epoch(self) -> float | None:
+        """How many passes over the data the run has made, such as 1.5. A trainer that was restarted
+        should go on from there. None if the site has epochs of its own, as with its own data.
+        """
+        return self._dealer.epochs.now
+
+    @property
+    def is_last_batch(self) -> bool:
+        """After `begin_batch`: whether the loader stops early after this batch, because the run's
+        `epoch` is over. A trainer that counts on the loader's length has to end its epoch then.
+        """
+        return self._dealer.epochs.is_last_batch
+
+    @property
+    def run_step(self) -> tuple[int, int]:
+        """The run's step and its length, for logs and progress bars. They are the same at all
+        sites. A run that is counted in tokens is given the job's length.
+        """
+        length = self.learner.run_steps or self.job.total_steps
+        return int(self.learner.progress * length), length
+
+    @property
+    def figures(self) -> dict[str, float]:
+        """Atoll's own figures, for the trainer's logs."""
+        return {
+            "run_progress": round(self.learner.progress, 4),
+            "run_merges": self.learner.version,
+            "run_unmerged": round(self.learner.unmerged_share, 4),
+        }
+
+    # ------------------------------------------------------------ after the loop
+
+    def close(self, *, keep_weights: bool = False) -> None:
+        """Call this when the loop has ended, also early. It sends the remaining work and leaves.
+
+        The model then has the merged weights, so that the script can save them. `keep_weights`
+        leaves it as it is, for a trainer that has just loaded its best checkpoint during a `pause`.
+        """
+        learner = self.learner
+        if learner.is_closed:
+            return
+        has_ended_itself = not (self._is_over or learner.notice.is_given)
+        if not keep_weights:
+            self.resume()
+            if learner.has_ended:
+                learner.close()
+                return
+            self.pause("saving")
+        # `close` has to send this learner's own work. `merged` sets the model that we want to keep
+        # aside, and restores it when the block ends.
+        with learner.merged("saving"):
+            self.resume()
+            learner.close()
+        terms = self._terms
+        if has_ended_itself and terms is not None and not (terms.has_length or terms.is_guest):
+            if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
+                install_final_model(learner, self._local, self._invite, self._options)
+            elif not site.is_supervised() and learner.data_group.group == 0:
+                tell_loop_has_ended(learner, self._invite)
+
+
+def _check(job: Job) -> None:
+    if job.steps and job.epochs:
+        raise JoinError("a job has either steps or epochs: leave one of them out")
+    if job.epochs and not job.data.num_batches:
+        raise JoinError("a length in epochs needs a loader that has a length: give steps instead")
+    if job.accumulation < 1 or not (0 <= job.steps < math.inf and 0 <= job.epochs < math.inf):
+        raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
+
+
+def _advice(job: Job, assignment: Assignment, num_sites: int) -> str:
+    """The marks that would help, in the words of the user's own command."""
+    if site.COMMAND not in os.environ:
+        return ""
+    words = json.loads(os.environ[site.COMMAND])
+    if assignment.ends_itself:
+        return for_loop(words, max(2, num_sites))
+    # With two sites, whole batches do nearly as well.
+    may_gain = assignment.batch in ("divided", "no_divisor") and num_sites > 2
+    is_plain = job.data.num_rows and site.MARKS not in os.environ
+    if may_gain and is_plain and division_of(job.data.batch_size, num_sites) > assignment.division:
+        return for_trainer(words, job.data.batch_size)
+    return ""
+
+
+def _with_copy_in(folder: str, options: SiteOptions) -> SiteOptions:
+    """The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it."""
+    has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
+    if has_place or not folder or "://" in folder:  # not a local disk
+        return options
+    return replace(options, checkpoint=Path(folder, "_atoll"))

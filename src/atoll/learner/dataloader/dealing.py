@@ -1,0 +1,176 @@
+"""Deals a site its share of the batches that the script's own loader would yield.
+
+This finds the training loader, and reads its sampler (`passes.py`). `core/workload/dealing.py`
+decides which of the batches the site takes.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import islice
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from atoll.core.job import Assignment, Job
+from atoll.core.messages import RunProgress
+from atoll.core.workload.dealing import Epochs, Hand, Slicer
+from atoll.learner.data import reserve_for
+from atoll.learner.dataloader import draws as hook
+from atoll.learner.dataloader.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
+from atoll.learner.dataloader.epochs import Passes
+from atoll.learner.dataloader.loaders import inner_loader, length_of
+from atoll.learner.learner import Learner
+
+PREFETCHED_STEPS = 2
+WHOLE_STEPS = 2
+"""An unedited loop's first batches stay whole, to see later whether its slices are smaller."""
+
+
+class Dealer:
+    """Call `share` with the training loader, or `follow` for a loop that doesn't say which that is.
+    Then call `stepped` after each step. The learner removes it when it closes.
+    """
+
+    def __init__(self, learner: Learner, job: Job, assignment: Assignment) -> None:
+        self._learner, self._job, self._assignment = learner, job, assignment
+        self._hands = WeakKeyDictionary[DataLoader[Any], Hand]()
+        self._main: DataLoader[Any] | None = None
+        """The loader that the job is about. Any other gets an order of this site's own."""
+        self._models: Sequence[nn.Module] = ()
+        self._modes: list[bool] = []
+        """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
+        self._stepped_s = 0.0
+        self._rank_seed: int | None = None
+        self._num_adopted = Counter[int]()
+        """By length. Two loaders of one length need different orders."""
+        self.num_prefetched = 0
+        """How many batches the loop may have drawn before it was followed."""
+        self.slicer = Slicer(job, self._heard)
+        has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
+        self.epochs = Epochs(job, assignment, self._heard, has_own_epochs, learner.progress)
+        self._changes = ExitStack()
+        hook.install()
+        hook.dealers[:] = [self]
+
+    def _heard(self) -> RunProgress:
+        return self._learner.heard
+
+    @property
+    def turn(self) -> int:
+        """The pass of the latest lease."""
+        hand = None if self._main is None else self._hands.get(self._main)
+        return hand.turn if hand else 0
+
+    def share(self, loader: DataLoader[Any]) -> None:
+        """Deal this loader's batches from now on, in place of any earlier one's."""
+        self._main = loader = inner_loader(loader)
+        self.slicer.num_prefetched = num_prefetched(loader)
+        if self._rank_seed is None:
+            self._rank_seed = self._seed_of_rank(own_sampler(loader))
+        self._adopt(loader)
+
+    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
+        """Deal whichever loaders the loop reads between two steps, beginning with `loader`."""
+        self._models, self._modes = models, [model.training for model in models]
+        read = [draws for draws in read_draws() if not is_stream(draws.loader)]
+        ahead = [num_prefetched(draws.loader) for draws in read_draws()]
+        self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
+        self.slicer.num_whole_steps = WHOLE_STEPS
+        self._rank_seed = self._seed_of_rank(read[-1].own if read else ())
+        # Of several processes, the first may be the only one that reads.
+        if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
+            self.share(cast(DataLoader[Any], loader))
+
+    def stepped(self) -> None:
+        """A loop may read several loaders, or make a new one for each epoch or shard."""
+        since_s, self._stepped_s = self._stepped_s, time.monotonic()
+        self.epochs.stepped(self._learner.progress)
+        read = [draws for draws in read_draws(since_s) if not is_stream(draws.loader)]
+        is_main_read = any(draws.loader is self._main and not draws.is_used_up for draws in read)
+        new = [draws for draws in read if not (draws.is_used_up or self.knows(draws.loader))]
+        for draws in new if self._models else ():
+            if self._main is not None and not is_main_read and len(new) == 1:
+                self._main = draws.loader
+            self._adopt(draws.loader)
+
+    def remove(self) -> None:
+        """The script may use its loader again."""
+        hook.dealers[:] = [dealer for dealer in hook.dealers if dealer is not self]
+        self._changes.close()
+
+    # ------------------------------------------------------------ for the hook
+
+    def knows(self, loader: DataLoader[Any]) -> bool:
+        """See `Deals`."""
+        return loader in self._hands
+
+    def trains_on(self, draws: Draws) -> bool:
+        """See `Deals`."""
+        if not torch.is_grad_enabled() or [model.training for model in self._models] != self._modes:
+            return False
+        loader, main = draws.loader, self._main
+        is_next = self._models and main is not None and loader.dataset is main.dataset
+        if is_next and not self.knows(loader):
+            self.share(loader)
+        return self.knows(loader)
+
+    def batches(self, draws: Draws, first: int) -> Iterator[Any]:
+        """See `Deals`."""
+        hand = self._hands[draws.loader]
+        if hand.leases is not None:
+            return hand.leased_epoch(first, self.epochs)
+        return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_pass(first)
+
+    def _adopt(self, loader: DataLoader[Any]) -> None:
+        learner, job, length = self._learner, self._job, length_of(loader)
+        batch_rows = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
+        self._num_adopted[length] += 1
+        rows, reading = None, self._assignment.reading if loader is self._main else "own"
+        if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
+            self._limit_prefetching(loader)
+            reserve = reserve_for(loader, math.ceil(batch_rows), self._assignment.accumulation)
+            rows = learner.shared_rows(job.data.num_rows, reserve)
+        sampler, rank = own_sampler(loader), self._rank_seed or 0
+        seat = 0 if learner.terms.has_own_data else learner.heard.seat
+        self._hands[loader] = Hand(
+            common=Passes(sampler, f"{learner.run_seed}/{rank}"),
+            own=Passes(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
+            num_batches=length_of(sampler),
+            batch_rows=batch_rows,
+            start=seat * length // learner.terms.protocol.M % max(1, length),
+            leases=rows if rows is not None and rows.num_ahead else None,
+            is_sliced=reading == "sliced",
+        )
+
+    def _limit_prefetching(self, loader: DataLoader[Any]) -> None:
+        """A prefetched batch is leased, and nobody reads it if the run ends first. axolotl draws
+        256 ahead, which may be a whole epoch.
+        """
+        own = loader.prefetch_factor
+        if own is not None:
+            needed = math.ceil(
+                PREFETCHED_STEPS * self._assignment.accumulation / loader.num_workers
+            )
+            loader.prefetch_factor = min(own, max(2, needed))  # torch's default is 2
+            self._changes.callback(setattr, loader, "prefetch_factor", own)
+
+    def _seed_of_rank(self, sampler: Any) -> int:
+        """A site's processes need the same seed if the sampler gives each its own part. But some
+        scripts rely on different seeds instead. So keep apart those that only a seed sets apart.
+        """
+        learner = self._learner
+        if learner.data_group.num_groups == 1:
+            return 0
+        ours = list(Passes(sampler, str(learner.run_seed)).between(0, 0, 2))
+        firsts = [repr(ours), repr(list(islice(sampler, 2)))]
+        alike = [own for common, own in learner.exchange(firsts) if common == firsts[0]]
+        return alike.index(firsts[1])

@@ -1,0 +1,138 @@
+"""The facts about a DataLoader."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import sys
+from collections.abc import Iterator, Mapping
+from datetime import date, timedelta
+from decimal import Decimal
+from pathlib import PurePath
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from atoll.core.job import Data
+from atoll.learner.dataloader.draws import HOOK, is_stream
+from atoll.learner.dataloader.epochs import seeded
+from atoll.learner.library import Library
+
+NUM_SAMPLED_ROWS = 16
+UNREADABLE = (
+    "can't compare the sites' rows (%s), so data sets of one size count as the same. If each site "
+    'has its own, set data = "own" under [run]'
+)
+TORCH, ACCELERATE = Library("torch", "2.13.0"), Library("accelerate", "1.16.0")
+log = logging.getLogger("atoll.learner")
+
+
+def data_of(loader: DataLoader[Any]) -> Data:
+    """The facts about a training loader. This reads a few rows, to tell data sets apart."""
+    if not isinstance(loader, DataLoader):  # such as several loaders, or a list of batches
+        return Data(num_batches=length_of(loader))  # type: ignore[unreachable]
+    check_names(loader)
+    num_batches = length_of(loader)
+    batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
+    if is_stream(loader):
+        return Data(batch_size or 1, num_batches, order="stream")
+    num_rows, digest, is_stable = _fingerprint_in_worker(loader)
+    batch_size = batch_size or math.ceil(num_rows / max(1, num_batches))
+    return Data(batch_size, num_batches, num_rows, "indexed", digest, is_stable)
+
+
+def check_names(loader: object = None) -> None:
+    """These are all the private names that sharing a loader's rows depends on."""
+    TORCH.require(DataLoader, HOOK)
+    if any(kind.__module__.startswith("accelerate.") for kind in type(loader).__mro__):
+        ACCELERATE.require(loader, "base_dataloader")
+        ACCELERATE.require(sys.modules["accelerate.data_loader"], "IterableDatasetShard")
+    if loader is not None:
+        TORCH.require(loader, "_iterator")
+
+
+def length_of(collection: Any) -> int:
+    """0 if it has none."""
+    try:
+        return len(collection)
+    except (TypeError, NotImplementedError, OverflowError):
+        return 0
+
+
+def inner_loader(loader: DataLoader[Any]) -> Any:
+    """The loader that really reads: accelerate's has another inside."""
+    return getattr(loader, "base_dataloader", loader)
+
+
+@torch.no_grad()  # or this loader would seem to train
+def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
+    """If the loader has workers, only a worker may read rows. Some data sets open their file at the
+    first read, and workers that are forked afterwards would share its position.
+    """
+    if not loader.num_workers:
+        return fingerprint(loader.dataset)
+    worker = DataLoader(
+        _OnlyFingerprint(loader.dataset),
+        batch_size=None,
+        num_workers=1,
+        multiprocessing_context=loader.multiprocessing_context,
+        generator=torch.Generator(),  # or it would draw from the script's random numbers
+    )
+    ((num_rows, digest, is_stable),) = worker
+    return num_rows, digest, is_stable
+
+
+class _OnlyFingerprint(IterableDataset[Any]):
+    """A stream, because trainers such as axolotl replace how torch fetches rows by their index."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __iter__(self) -> Iterator[tuple[int, str, bool]]:
+        yield fingerprint(self._dataset)
+
+
+def fingerprint(dataset: Any) -> tuple[int, str, bool]:
+    """The number of rows, a digest of a few of them, and whether a second reading agrees.
+
+    Rows that we can't read have no digest: two data sets of one size would seem to be the same.
+    """
+    num_rows = length_of(dataset)
+    digest = _digest_of(dataset, num_rows) if num_rows else ""
+    return num_rows, digest, not digest or digest == _digest_of(dataset, num_rows)
+
+
+def _digest_of(dataset: Any, num_rows: int) -> str:
+    digest = hashlib.sha256(str(num_rows).encode())
+    # Rows may be augmented at random. With the same seeds, the same data gives the same digest.
+    try:
+        with seeded("digest"):
+            for index in range(0, num_rows, max(1, num_rows // NUM_SAMPLED_ROWS)):
+                for piece in _bytes_of(dataset[index]):
+                    digest.update(piece)
+    except (TypeError, LookupError, ValueError, NotImplementedError) as error:
+        log.info(UNREADABLE, error)  # or only its own sampler knows how to ask for rows
+        return ""
+    return digest.hexdigest()[:32]
+
+
+def _bytes_of(row: object) -> Iterator[bytes]:
+    if isinstance(row, Mapping):
+        yield from _bytes_of(list(row.values()))
+    elif isinstance(row, list | tuple):
+        for part in row:
+            yield from _bytes_of(part)
+    elif isinstance(row, torch.Tensor):
+        yield row.detach().cpu().to_dense().float().numpy().tobytes()
+    elif isinstance(row, str | bytes | int | float | None):
+        yield repr(row).encode()
+    elif hasattr(row, "tobytes"):  # arrays and images
+        yield row.tobytes()
+    elif hasattr(row, "__dataclass_fields__"):
+        yield from _bytes_of([getattr(row, name) for name in row.__dataclass_fields__])
+    elif isinstance(row, PurePath | date | timedelta | Decimal):
+        yield str(row).encode()
+    else:
+        raise TypeError(f"a row contains a {type(row).__name__}")

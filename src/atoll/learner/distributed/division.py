@@ -1,0 +1,237 @@
+"""Which process of a learner has which values. Every value has exactly one owner.
+
+FSDP gives a process some rows of a tensor, tensor parallelism some columns, a 2-D mesh both, and
+ZeRO a range of the flattened tensor. Each of these is a `Box`. Processes with the same box, as
+under DDP, deal its values out in equal parts. After an install, each broadcasts its part.
+
+The codecs work on blocks of 256 values. A process's `Portion` of a tile consists of the blocks in
+which it owns something. With 600 values of one tensor, and two processes:
+
+    block           0           1                         2
+    process 0       0 to 256    256 to 300
+    process 1                                300 to 512   512 to 600, and 168 zeros
+
+Both get block 1 when a version is handed out. For a cut, both send their values of that block
+unencoded, and the first process encodes it. So the bytes don't depend on how a site is sharded.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import prod
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from atoll.core.arithmetic import ceil_div, round_up
+from atoll.learner.distributed.devices import HOST
+from atoll.tensors.describe import is_sharded
+from atoll.tensors.layout import Layout
+from atoll.tensors.tiles import ALIGN, Tile, TileSpan
+
+Index = TypeVar("Index", int, Tensor)
+Team = tuple[int, ...]
+"""The ranks of the processes that have the same box."""
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """A process's part of a tensor of shape `whole`: where it begins, and its shape."""
+
+    whole: tuple[int, ...]
+    start: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Box:
+        """The box of `local_shard(tensor)`."""
+        whole = tuple(tensor.shape)
+        if not is_sharded(tensor):
+            return cls(whole, (0,) * len(whole), whole)
+        placements, mesh = tensor.placements, tensor.device_mesh  # type: ignore[attr-defined]
+        if any(placement.is_partial() for placement in placements):
+            raise ValueError("parameters that are sums over processes (Partial) can't be merged")
+        from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+        shape, start = compute_local_shape_and_global_offset(whole, mesh, placements)
+        return cls(whole, tuple(start) or (0,) * len(whole), tuple(shape))
+
+    @property
+    def numel(self) -> int:
+        return prod(self.shape)
+
+    def num_before(self, position: int) -> int:
+        """How many of its values come before this position in the flattened whole tensor."""
+        if position >= prod(self.whole):
+            return self.numel
+        count = 0
+        for dim, (start, size) in enumerate(zip(self.start, self.shape, strict=True)):
+            index, position = divmod(position, prod(self.whole[dim + 1 :]))
+            count += min(max(index - start, 0), size) * prod(self.shape[dim + 1 :])
+            if not start <= index < start + size:
+                break
+        return count
+
+    def position(self, number: Index) -> Index:
+        """Where its value with this number is in the flattened whole tensor."""
+        found = number * 0
+        for dim in reversed(range(len(self.shape))):
+            index = number % self.shape[dim] + self.start[dim]
+            found, number = found + index * prod(self.whole[dim + 1 :]), number // self.shape[dim]
+        return found
+
+
+Boxes = Mapping[str, Box]
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Slice:
+    """Values `start` to `stop` of a process's flattened part of a tensor, all in one span."""
+
+    span: TileSpan
+    start: int
+    stop: int
+    owner: int
+    team: Team
+
+    @property
+    def name(self) -> str:
+        return self.span.piece.name
+
+    @property
+    def numel(self) -> int:
+        return self.stop - self.start
+
+
+@dataclass(frozen=True, slots=True)
+class Placed:
+    """Where a slice is in a portion: within `numel` values from `at` on. Other processes' values
+    lie between its own if there is a `mask`.
+    """
+
+    slice: Slice
+    at: int
+    numel: int
+    mask: Tensor | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Portion:
+    """The blocks of a tile in which one process owns values."""
+
+    tile: Tile
+    blocks: Tensor | slice
+    """Their numbers in the tile."""
+    size: int
+    """How many values they hold, including those of other processes and the zeros."""
+    placed: Sequence[Placed]
+    shared: Tensor = field(default_factory=lambda: torch.empty(0, dtype=torch.int64, device=HOST))
+    """The numbers in the portion of those blocks that other processes may have too."""
+
+
+class Division:
+    """Deals the values of a layout out to the processes. Raises ValueError if some have none."""
+
+    def __init__(self, layout: Layout, boxes: Sequence[Boxes]):
+        self.layout, self.boxes = layout, boxes
+        teams = {spec.name: _teams(spec.name, spec.shape, boxes) for spec in layout.tensors}
+        self.teams = sorted({team for by_box in teams.values() for team in by_box.values()})
+        self.slices = [self._deal(tiles, teams) for tiles in layout.tiles]
+        """For each tile of each fragment, the slices of all processes."""
+
+    def _deal(
+        self, tiles: Sequence[Tile], teams: Mapping[str, Mapping[Box, Team]]
+    ) -> list[list[Slice]]:
+        held, totals = [], Counter[Team]()
+        for tile in tiles:
+            for span in tile.spans:
+                first = span.in_tensor.start
+                for box, team in teams[span.piece.name].items():
+                    start, stop = box.num_before(first), box.num_before(first + span.numel)
+                    held.append((tile.number, span, start, stop, team))
+                    totals[team] += stop - start
+        found: list[list[Slice]] = [[] for _ in tiles]
+        dealt = Counter[Team]()
+        for number, span, start, stop, team in held:
+            share, at = ceil_div(totals[team], len(team)), start
+            while at < stop:
+                turn, num_has = divmod(dealt[team], share)
+                numel = min(stop - at, round_up(share - num_has, ALIGN))
+                found[number].append(Slice(span, at, at + numel, team[turn], team))
+                at, dealt[team] = at + numel, dealt[team] + numel
+        return found
+
+    def portions(self, rank: int) -> list[list[Portion]]:
+        """For each fragment, a process's portions of the tiles in which it has something."""
+        found = []
+        for tiles, of_tiles in zip(self.layout.tiles, self.slices, strict=True):
+            owned = ([part for part in slices if part.owner == rank] for slices in of_tiles)
+            pairs = zip(tiles, owned, strict=True)
+            found.append([self._portion(tile, own) for tile, own in pairs if own])
+        return found
+
+    def _portion(self, tile: Tile, slices: Sequence[Slice]) -> Portion:
+        if sum(part.numel for part in slices) == sum(span.numel for span in tile.spans):
+            whole = [Placed(part, part.span.at, part.numel) for part in slices]
+            if len(slices) == len(tile.spans):
+                return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
+        placed, all_blocks, all_counts, size = [], [], [], 0
+        for part in slices:
+            blocks, counts, skipped, mask = self._blocks_of(part)
+            numel = part.numel if mask is None else len(mask)
+            placed.append(Placed(part, size + skipped, numel, mask))
+            all_blocks.append(blocks)
+            all_counts.append(counts)
+            size += len(blocks) * ALIGN
+        blocks, shared = torch.cat(all_blocks), (torch.cat(all_counts) < ALIGN).nonzero().flatten()
+        first, last = int(blocks[0]), int(blocks[-1])
+        is_range = last - first + 1 == len(blocks)
+        return Portion(tile, slice(first, last + 1) if is_range else blocks, size, placed, shared)
+
+    def _blocks_of(self, part: Slice) -> tuple[Tensor, Tensor, int, Tensor | None]:
+        """A slice's blocks, how many values it has in each, how many of others come before its
+        first, and its mask.
+        """
+        box, span = self.boxes[part.owner][part.name], part.span
+        shift = span.at - span.in_tensor.start
+        first, last = (box.position(number) + shift for number in (part.start, part.stop - 1))
+        if last - first + 1 == part.numel:  # rows, or a part of the flattened tensor
+            blocks = torch.arange(first // ALIGN, last // ALIGN + 1, device=HOST)
+            counts = ((blocks + 1) * ALIGN).clamp(max=last + 1) - (blocks * ALIGN).clamp(min=first)
+            return blocks, counts, first % ALIGN, None
+        numbers = torch.arange(part.start, part.stop, ALIGN, device=HOST)
+        starts, ends = (box.position(numbers + more) + shift for more in (0, ALIGN - 1))
+        if not (part.numel % ALIGN or (starts % ALIGN).any() or (ends - starts >= ALIGN).any()):
+            return starts // ALIGN, torch.full_like(starts, ALIGN), 0, None  # columns, in blocks
+        positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + shift
+        blocks, inverse, counts = torch.unique_consecutive(positions // ALIGN, True, True)
+        mask = torch.zeros(len(blocks) * ALIGN, dtype=torch.bool, device=HOST)
+        mask[inverse * ALIGN + positions % ALIGN] = True
+        return blocks, counts, 0, mask
+
+    def fingerprint(self, rank: int) -> str:
+        """Identifies the model, and how it is divided as far as a process is concerned."""
+        text = repr((self.layout.fingerprint(), len(self.boxes), self.teams, self.boxes[rank]))
+        return hashlib.sha256(text.encode()).hexdigest()
+
+    def of_fragment(self, fragment: int) -> Iterator[Slice]:
+        """The slices of all processes."""
+        return (part for slices in self.slices[fragment] for part in slices)
+
+
+def _teams(name: str, shape: Sequence[int], boxes: Sequence[Boxes]) -> dict[Box, Team]:
+    """The different boxes of a tensor, and who has each."""
+    found = defaultdict[Box, Team](tuple)
+    for rank, of_rank in enumerate(boxes):
+        if of_rank[name].numel:
+            found[of_rank[name]] += (rank,)
+    if sum(box.numel for box in found) != prod(shape):
+        raise ValueError(
+            f"the processes' shards don't add up to {name} (shape {list(shape)}): "
+            "pass the same model in every process, sharded over all of them or replicated"
+        )
+    return found

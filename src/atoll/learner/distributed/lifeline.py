@@ -1,0 +1,158 @@
+"""Ends a process when another process of its site has died, so that the site can be restarted.
+
+With NCCL, the survivors wait in their next collective until a watchdog fires, which takes up to 30
+minutes. Nothing can interrupt that wait. So each process has an idle TCP connection to the first,
+and a thread that watches it. gloo's connections won't do: they don't break when a machine is
+switched off.
+
+The kernel answers the keepalive probes. So a process that is only slow, busy or stopped never
+counts as dead (docs/decisions/islands.md).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import selectors
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from multiprocessing.util import Finalize
+
+from atoll.common.links import forks
+from atoll.learner.distributed.ranks import Ranks
+from atoll.learner.errors import JoinError
+from atoll.threads import log_crash, new_thread
+
+CONNECT_S = 10.0
+KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
+"""A machine counts as dead after 30 s of silence."""
+GRACE_S = 10.0
+"""How long the training thread gets to fail by itself, and to show its own error."""
+GOODBYE = b"."
+
+log = logging.getLogger("atoll.learner")
+
+
+class Lifeline:
+    """The connections of one process: to all others in the first, and to the first in those."""
+
+    def __init__(self, ranks: Ranks):
+        self._ranks = ranks
+        self._peers: dict[socket.socket, int] = {}
+        """The rank at the other end of each connection."""
+        self._is_closed = threading.Event()
+        self._thread = new_thread("lifeline", self._watch, on_crash=log_crash)
+
+    def start(self) -> None:
+        """Connect, and begin to watch. All processes call this together."""
+        try:
+            self._connect()
+        except JoinError as error:
+            self.close(says_goodbye=True)
+            if self._ranks.is_first:
+                log.warning("if a process dies, the others may hang for a long time: %s", error)
+            return
+        self._thread.start()
+        # A forked process of `multiprocessing` ends without `atexit`, so its learner isn't closed.
+        Finalize(None, self.close, args=(True,), exitpriority=0)
+
+    def close(self, says_goodbye: bool) -> None:
+        """Stop watching. Without a goodbye, the other processes take this one for dead."""
+        if self._is_closed.is_set():
+            return
+        self._is_closed.set()
+        self._hang_up(GOODBYE if says_goodbye else b"")
+        if self._thread.is_alive():
+            self._thread.join()
+        for connection in self._peers:
+            connection.close()
+
+    def _hang_up(self, last_word: bytes) -> None:
+        for connection in self._peers:
+            with suppress(OSError):
+                connection.sendall(last_word)
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)  # this also wakes `_watch`
+
+    # ------------------------------------------------------------ connecting
+
+    def _connect(self) -> None:
+        """Raises JoinError in all processes, if one of them fails."""
+        ranks = self._ranks
+        with ExitStack() as stack:
+            server = ranks.agreed(lambda: self._listen(stack) if ranks.is_first else None)
+            host, port = ranks.exchange(server.getsockname()[:2] if server else None)[0]
+            own_end = ranks.agreed(lambda: None if server else self._call(host, port))
+            callers = {tuple(end): rank for rank, end in enumerate(ranks.exchange(own_end)) if end}
+            ranks.agreed(lambda: self._answer(server, callers) if server else None)
+
+    def _listen(self, stack: ExitStack) -> socket.socket:
+        address = self._ranks.address
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        try:
+            server = socket.create_server((address, 0), family=family, backlog=self._ranks.size)
+        except OSError as error:
+            raise JoinError(f"can't listen at {address}: {error}") from error
+        server.settimeout(CONNECT_S)
+        return stack.enter_context(server)
+
+    def _call(self, host: str, port: int) -> tuple[object, ...]:
+        """Returns the address and the port of this end."""
+        try:
+            connection = socket.create_connection((host, port), CONNECT_S)
+        except OSError as error:
+            raise JoinError(f"can't connect to {host}:{port}: {error}") from error
+        self._keep(connection, 0)
+        return tuple(connection.getsockname()[:2])
+
+    def _answer(self, server: socket.socket, callers: dict[tuple[object, ...], int]) -> None:
+        while len(self._peers) < len(callers):
+            try:
+                connection, caller = server.accept()
+            except OSError as error:
+                raise JoinError(f"not all processes have connected: {error}") from error
+            if caller[:2] in callers:
+                self._keep(connection, callers[caller[:2]])
+            else:  # a stranger could otherwise end the job by hanging up
+                connection.close()
+
+    def _keep(self, connection: socket.socket, rank: int) -> None:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in KEEPALIVE.items():
+            if hasattr(socket, option):
+                connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        forks.keep_from_children(connection)
+        self._peers[connection] = rank
+
+    # ------------------------------------------------------------ watching, in a thread
+
+    def _watch(self) -> None:
+        dead = self._await_death()
+        if dead is None or self._is_closed.is_set():
+            return
+        self._hang_up(b"")  # if this is the first process, that tells all others
+        if not self._is_closed.wait(GRACE_S):
+            text = "process %d has lost process %d, and is stuck: exiting, so the site can restart"
+            log.error(text, self._ranks.rank, dead)
+            os._exit(1)
+
+    def _await_death(self) -> int | None:
+        """The rank whose connection has broken. None if all have said goodbye."""
+        with selectors.DefaultSelector() as selector:
+            for connection, rank in self._peers.items():
+                selector.register(connection, selectors.EVENT_READ, (connection, rank))
+            while selector.get_map():
+                for key, _ in selector.select():
+                    connection, rank = key.data
+                    if _last_word(connection) != GOODBYE:
+                        return int(rank)
+                    selector.unregister(connection)
+        return None
+
+
+def _last_word(connection: socket.socket) -> bytes:
+    try:
+        return connection.recv(len(GOODBYE))
+    except OSError:
+        return b""

@@ -1,0 +1,310 @@
+"""What happens to the model between two steps: one pass over the values of each job.
+
+The training thread does this, and never waits for a device. `shard.py` has prepared an install in a
+`FragmentBuffer` on the device, which is added to the model. A cut is copied to a buffer too. If the
+device has few, there is one more for cuts in pinned host memory. The copy runs on a side stream
+during the next forward and backward pass, which don't change the parameters. Only the next
+optimizer step waits for it, on the device.
+
+All buffers are allocated while joining. If none is free, the next job waits in the background. The
+memory for `showing` is taken then too, so that a site doesn't fail at its first evaluation.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Event, Tensor
+
+from atoll.core.arithmetic import round_up
+from atoll.learner.distributed.devices import HOST, on_stream, side_stream, training_stream
+from atoll.learner.distributed.division import Division, Slice
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.shard import ModelShard, Staging
+from atoll.learner.distributed.weights import Weights
+from atoll.tensors.raw_bytes import private_floats
+from atoll.tensors.sizes import MAX_BUFFERS, num_buffers
+
+
+@dataclass(eq=False)
+class FragmentBuffer:
+    """Memory for this process's values of one fragment."""
+
+    raw: Tensor
+    is_for_installs: bool
+    views: dict[int, Staging] = field(default_factory=dict)
+
+
+class FragmentCopy(NamedTuple):
+    """A cut or an install, as far as the model is concerned."""
+
+    fragment: int
+    buffer: FragmentBuffer
+    adds: bool = False
+    """For an install: whether the buffer is added to the model's values, or replaces them."""
+
+
+class ModelAccess:
+    """The tensors of a model in this process."""
+
+    def __init__(self, division: Division, weights: Weights, ranks: Ranks | Alone):
+        self.layout, self.tensors, self.division = division.layout, weights, division
+        self._ranks = ranks
+        fragments = range(division.layout.num_fragments)
+        self._copied = [
+            [part for part in division.of_fragment(at) if ranks.rank in part.team]
+            for at in fragments
+        ]
+        """Each fragment's slices of which this process has a copy."""
+        self.slices = [
+            [part for part in copied if part.owner == ranks.rank] for copied in self._copied
+        ]
+        """Those that it owns."""
+        self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
+        numels = Counter[torch.device]()
+        for tensor in weights.values():
+            numels[tensor.device] += tensor.numel()
+        self.device = numels.most_common(1)[0][0]
+        sides = {device: side_stream(device) for device in numels}
+        self._sides = {device: side for device, side in sides.items() if side is not None}
+        self.side = self._sides.get(self.device)
+        """The stream on which other threads use the buffers."""
+        self.own_bytes = [self._offsets(at)[-1] for at in fragments]
+        """The size of each fragment's slices that this process owns."""
+        self.buffer_bytes = max(self.own_bytes)
+        self.num_held = numels.total()
+        self.num_buffers = num_buffers(self.buffer_bytes, self.num_held)
+        """How many are on the device."""
+        self._aside: list[Staging] = []
+        """For each fragment, where `showing` keeps the model's own values."""
+        self._num_showing = 0
+        self._free: list[FragmentBuffer] = []
+        self._freed = threading.Condition()
+        self._is_stopped = False
+        self._copying: list[tuple[torch.device, Event]] = []
+        """Copies that may still be reading the parameters."""
+        self.overlaps = False
+        """Whether every optimizer calls `before_writing`. If not, copies can't overlap."""
+        self.refresh: Callable[[Sequence[str]], None] | None = None
+        """If the tensors are only copies of the trained ones, this updates the named copies."""
+        self.installing: Callable[[int], AbstractContextManager[None]] = lambda _: nullcontext()
+        """Each install of a fragment happens inside this block."""
+
+    def allocate(self) -> None:
+        """Allocate the buffers. Raises ValueError if the device is too full."""
+        has_gpu = self.side is not None
+        for _ in range(self.num_buffers):
+            raw = self._zeros(self.device if has_gpu else HOST, pins=False)
+            if self.side is not None:
+                raw.record_stream(self.side)
+            self._free.append(FragmentBuffer(raw, is_for_installs=True))
+        if self.num_buffers < MAX_BUFFERS:  # one more on the host, which a GPU only uses for cuts
+            raw = self._zeros(HOST, pins=has_gpu)
+            self._free.append(FragmentBuffer(raw, is_for_installs=not has_gpu))
+        if self.side is not None:
+            self.side.wait_stream(training_stream(self.device))
+        self._aside = self._new_aside()
+
+    def _zeros(self, device: torch.device, pins: bool) -> Tensor:
+        """Memory for a buffer. Without the zeros, the OS would allocate its pages during a step."""
+        try:
+            return torch.zeros(self.buffer_bytes, dtype=torch.uint8, device=device, pin_memory=pins)
+        except torch.OutOfMemoryError as error:
+            self._free.clear()
+            raise ValueError(
+                f"{device} is too full: Atoll needs {self.num_buffers} buffers of "
+                f"{self.buffer_bytes / 1e9:.2f} GB there. Free that much, shard the model over "
+                "more devices, or start the run with more fragments ([protocol] P)"
+            ) from error
+
+    @torch.inference_mode(False)  # or nothing could be copied there outside that mode
+    def _new_aside(self) -> list[Staging]:
+        aside = []
+        for fragment, num_bytes in enumerate(self.own_bytes):
+            raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
+            aside.append(self.staging(FragmentBuffer(raw, is_for_installs=False), fragment))
+        return aside
+
+    def release(self) -> None:
+        """The learner has left: free the reserved memory, because another one may join."""
+        self._aside = []
+
+    # ------------------------------------------------------------ in any thread
+
+    def take_buffer(self, for_install: bool) -> FragmentBuffer | None:
+        """Wait for a free buffer; None after `stop`. Cuts prefer the one on the host."""
+        with self._freed:
+            while not self._is_stopped:
+                usable = [free for free in self._free if free.is_for_installs or not for_install]
+                if usable:
+                    taken = min(usable, key=lambda buffer: buffer.is_for_installs)
+                    self._free.remove(taken)
+                    return taken
+                self._freed.wait()
+        return None
+
+    def stop(self) -> None:
+        """Make `take_buffer` return now."""
+        with self._freed:
+            self._is_stopped = True
+            self._freed.notify_all()
+
+    def give_back(self, buffer: FragmentBuffer) -> None:
+        """Free a buffer that no stream uses any more."""
+        with self._freed:
+            self._free.insert(0, buffer)
+            self._freed.notify()
+
+    def staging(self, buffer: FragmentBuffer, fragment: int) -> Staging:
+        """A buffer's memory for each slice of a fragment."""
+        if fragment not in buffer.views:
+            views = {}
+            for part, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
+                dtype = self.dtypes[part.name]
+                views[part] = buffer.raw[at : at + part.numel * dtype.itemsize].view(dtype)
+            buffer.views[fragment] = views
+        return buffer.views[fragment]
+
+    def _offsets(self, fragment: int) -> list[int]:
+        sizes = (part.numel * self.dtypes[part.name].itemsize for part in self.slices[fragment])
+        return [0, *accumulate(round_up(size, 16) for size in sizes)]
+
+    # ------------------------------------------------------------ in the training thread
+
+    def before_writing(self, *_: object) -> None:
+        """Make what the loop queues next wait for the copies of the last boundary."""
+        while self._copying:
+            device, event = self._copying.pop()
+            training_stream(device).wait_event(event)
+
+    @torch.no_grad()
+    def carry_out(
+        self, cuts: Sequence[FragmentCopy], installs: Sequence[FragmentCopy]
+    ) -> list[Event]:
+        """Do the installs, then the cuts. The buffers are in use until the events complete."""
+        self.before_writing()
+        if self.refresh is not None:
+            fragments = [cut.fragment for cut in cuts] + [install.fragment for install in installs]
+            self.refresh(self.names_in(fragments))
+        for cut in cuts:  # installed statistics would say nothing about this learner's training
+            self._copy_out(cut, statistics=True)
+        for install in installs:
+            with self.installing(install.fragment):
+                values = self.staging(install.buffer, install.fragment).items()
+                self._write(install.fragment, values, install.adds)
+        if installs:
+            self._changed(install.fragment for install in installs)
+        for device, side in self._sides.items():
+            side.wait_stream(training_stream(device))
+        for cut in cuts:
+            self._copy_out(cut, statistics=False)
+        events = [(device, side.record_event()) for device, side in self._sides.items()]
+        self._copying = list(events) if cuts else []
+        if not self.overlaps:
+            self.before_writing()
+        return [event for _, event in events]
+
+    def _copy_out(self, cut: FragmentCopy, statistics: bool) -> None:
+        """Copy either a fragment's parameters, or its `statistics`: what torch calls buffers."""
+        for part, target in self.staging(cut.buffer, cut.fragment).items():
+            if part.span.piece.is_buffer != statistics:
+                continue
+            tensor = self._tensor(part.name)
+            source = tensor.reshape(-1)[part.start : part.stop]
+            side = self._sides.get(tensor.device)
+            if side is None:
+                target.copy_(source)
+            elif statistics or not tensor.is_contiguous():
+                # This copy can't overlap with training: the forward pass changes statistics, and
+                # `reshape` may have queued a copy just now.
+                target.copy_(source, non_blocking=True)
+                side.wait_stream(training_stream(tensor.device))
+            else:
+                with on_stream(side):
+                    target.copy_(source, non_blocking=True)
+                source.record_stream(side)  # in case the model is moved meanwhile
+
+    def _write(self, fragment: int, values: Iterable[tuple[Slice, Tensor]], adds: bool) -> None:
+        """Write this process's slices, and exchange them with those that have the same box."""
+        tensors = {part.name: self._tensor(part.name) for part in self._copied[fragment]}
+        flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
+        for part, value in values:
+            target = flats[part.name][part.start : part.stop]
+            if adds and not part.span.piece.is_buffer:
+                target.add_(value.to(target.device))
+            else:
+                target.copy_(value)
+        for part in self._copied[fragment]:
+            if len(part.team) > 1:
+                self._ranks.spread(flats[part.name][part.start : part.stop], part.owner, part.team)
+        for name, tensor in tensors.items():
+            if not tensor.is_contiguous():  # then `reshape` may have made a copy
+                tensor.copy_(flats[name].view(tensor.shape))
+
+    def _tensor(self, name: str) -> Tensor:
+        tensor, numel = self.tensors[name], self.division.boxes[self._ranks.rank][name].numel
+        if tensor.numel() != numel:
+            raise ValueError(f"{name} has {tensor.numel()} values, but had {numel} when it joined")
+        return tensor.detach()
+
+    def names_in(self, fragments: Iterable[int]) -> list[str]:
+        """The tensors that have values in these fragments."""
+        return sorted(
+            {piece.name for at in fragments for piece in self.layout.fragments[at].pieces}
+        )
+
+    def _changed(self, fragments: Iterable[int]) -> None:
+        self.tensors.changed(self.names_in(fragments), self.division.boxes)
+
+    @contextmanager
+    def showing(self, shard: ModelShard) -> Iterator[None]:
+        """Temporarily give the model the published values. Each process keeps its own shard of the
+        model in host memory, because the device may have no memory for a second copy.
+
+        A second block may begin inside the first, and outlast it. Then the model has its own values
+        in between, and ends with those that were shown (`trainers.close_with_merged_model`).
+        """
+        aside = self._aside = self._aside or self._new_aside()
+        is_first = self._num_showing == 0
+        if is_first:
+            for staging in aside:
+                for part, target in staging.items():
+                    target.copy_(self._values(part))
+            self._show(shard.slices)
+        self._num_showing += 1
+        has_failed = True
+        try:
+            yield
+            has_failed = False
+        finally:
+            self._num_showing -= 1
+            is_last = self._num_showing == 0
+            if is_last and self._ranks.meet(has_failed):
+                self._show(lambda fragment: aside[fragment].items())
+            elif is_first and not is_last and self._ranks.meet(has_failed):
+                self._show(lambda fragment: self._swapped(aside[fragment]))
+
+    @torch.no_grad()
+    def _show(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
+        fragments = range(self.layout.num_fragments)
+        self.before_writing()
+        for fragment in fragments:
+            self._write(fragment, values_of(fragment), adds=False)
+        self._changed(fragments)
+
+    def _swapped(self, aside: Staging) -> Iterator[tuple[Slice, Tensor]]:
+        """The values that were set aside. The model's take their place, one slice at a time."""
+        for part, memory in aside.items():
+            earlier = memory.clone()
+            memory.copy_(self._values(part))
+            yield part, earlier
+
+    def _values(self, part: Slice) -> Tensor:
+        return self._tensor(part.name).reshape(-1)[part.start : part.stop]

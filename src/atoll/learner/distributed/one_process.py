@@ -1,0 +1,125 @@
+"""A learner with one process: it does each job at the first boundary at which it is ready."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from atoll.core import events as ev
+from atoll.learner.distributed.operations import Jobs
+from atoll.learner.distributed.ranks import Alone
+from atoll.learner.driver import Crossed, LearnerDriver, StepReport
+
+UNREACHABLE_S = 5.0
+"""How long a leaving learner waits for a syncer that can't be reached."""
+NAP_S = 0.5
+
+log = logging.getLogger("atoll.learner")
+
+
+class OneProcess:
+    """Carries out the driver's jobs in the training thread, for a learner with one process.
+
+    While the loop trains, `cross` does the jobs and reports to the driver. `wait_until_joined` does
+    the same without steps until every fragment has arrived, and `leave` does so until the remaining
+    work has been sent.
+
+    `Together` offers the same methods for several processes, so `Learner` works with either.
+    """
+
+    ranks = Alone()
+    can_leave_alone = True
+    """A single process can send its remaining work after Ctrl-C, since it depends on no others."""
+    steps_ahead = 1
+    """How many steps the loop finishes after the driver has heard that it has to stop."""
+
+    def __init__(self, jobs: Jobs, driver: LearnerDriver) -> None:
+        self.jobs, self.driver, self.channel = jobs, driver, driver.channel
+        self.must_stop = False
+        """Whether the run has told the loop to stop, as of the last boundary."""
+
+    def must_leave(self, was_told: bool) -> bool:
+        """Whether the loop has to end. `was_told`: this process got a signal to leave."""
+        return was_told
+
+    def cross(self, report: StepReport) -> None:
+        """Cross a boundary: do the driver's jobs, and report the step."""
+        # Before the report: the syncer's answer to it counts on one more step.
+        self.must_stop = self.channel.progress.must_stop
+        num_ready = len(self.jobs.ready)
+        done = self.jobs.carry_out(num_ready) if num_ready else ()
+        self.channel.inbox.put(Crossed(report, done))
+
+    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
+        """Wait until `is_there()` is true, the run is over, or the time runs out."""
+        until_s = time.monotonic() + limit_s
+        while not is_there() and self.channel.over is None and time.monotonic() < until_s:
+            self.channel.wake.wait(NAP_S)
+            self.channel.wake.clear()
+
+    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+        """Do the jobs without training, until `is_over()`."""
+        self.cross(report)
+        while not is_over():
+            self._wait_and_cross(report, NAP_S)
+
+    def wait_until_joined(self, limit_s: float) -> str:
+        """Install versions until every fragment is present. Returns the reason on failure.
+
+        `limit_s` limits the time without progress, not the total time, because a large model takes
+        a long time to download over a slow link.
+        """
+        channel = self.channel
+        while not (channel.joined or channel.over or channel.cause):
+            left_s = self.driver.moved_s() + limit_s - time.monotonic()
+            if left_s <= 0:
+                break
+            self._wait_and_cross(StepReport(), left_s)
+        return channel.why_not_joined()
+
+    def install_final(self, report: StepReport) -> None:
+        """The run has ended: install the final model."""
+        self.driver.order_final_model()
+        while not self.jobs.is_idle and self.channel.cause is None:
+            self._wait_and_cross(report, NAP_S)
+
+    def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
+        """Send the remaining work. Don't wait long if the syncer can't be reached."""
+        channel, limit_s = self.channel, leave.limit_s
+        if limit_s <= 0:
+            return
+        self.cross(report)
+        self.driver.tell(leave)
+        if channel.over is None:
+            text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
+            log.info(text, self.driver.name, limit_s)
+        until_s = time.monotonic() + limit_s + NAP_S
+        give_up_at_s = math.inf
+        while channel.over is None and channel.cause is None:
+            now_s = time.monotonic()
+            if not channel.trouble:
+                give_up_at_s = math.inf
+            elif give_up_at_s == math.inf:
+                give_up_at_s = now_s + UNREACHABLE_S
+                text = "%s: can't send its remaining work (%s); waiting %.1f s for the syncer"
+                log.warning(text, self.driver.name, channel.trouble, min(limit_s, UNREACHABLE_S))
+            left_s = min(until_s, give_up_at_s) - now_s
+            if left_s <= 0:
+                return
+            self._wait_and_cross(report, left_s)
+
+    def say_goodbye(self) -> None:
+        """See `Together`. There is nobody to tell."""
+
+    def stop(self, limit_s: float, is_in_order: bool) -> None:
+        """Stop the threads."""
+        self.driver.wait_until_ended(limit_s)
+        self.jobs.stop(limit_s)
+
+    def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
+        self.channel.wake.wait(min(left_s, NAP_S))
+        self.channel.wake.clear()
+        if self.jobs.ready:
+            self.cross(report)

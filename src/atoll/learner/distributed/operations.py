@@ -1,0 +1,460 @@
+"""Cuts and installs: the driver orders them in the first process, and every process does its part.
+
+Each process has two threads for that. A job passes through them, and the training thread, in order:
+
+    before     get the job and its encoded blocks, take a buffer, prepare an install in it
+    boundary   `carry_out`, in all processes between the same two steps
+    after      encode the copy, or update the shard; report to the first process; free the buffer
+
+Version 0 is read from the shard, which training doesn't touch, so those jobs skip the boundary.
+
+A job is always carried out once it is ordered, so all processes have the same versions. The driver
+ignores the result of one that it has `withdrawn`.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import msgspec
+import torch
+from torch import Event
+
+from atoll.common.links import LinkError
+from atoll.core.ids import PseudoGradientId
+from atoll.learner.distributed.devices import HOST, on_stream, wait_for
+from atoll.learner.distributed.division import Portion
+from atoll.learner.distributed.model_access import FragmentBuffer, FragmentCopy, ModelAccess
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.saved_shard import SavedShard
+from atoll.learner.distributed.shard import (
+    Encoded,
+    ModelShard,
+    NotFiniteError,
+    by_block,
+    portion_of,
+    put_together,
+)
+from atoll.tensors.published import TileUpdate, Update, Version
+from atoll.tensors.settings import Codec
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import ALIGN
+from atoll.threads import new_thread
+
+NAP_S, SHORT_NAP_S = 0.5, 0.01
+
+log = logging.getLogger("atoll.learner")
+
+
+@dataclass(eq=False, slots=True)
+class CutJob:
+    """Copy a fragment, as cut `id`. Without a codec, copy its exact values instead of its work."""
+
+    fragment: int
+    id: PseudoGradientId | None = None
+    codec: Codec | None = None
+    of_shard: bool = False
+    """Take the exact values from the installed version, which training hasn't changed."""
+    files: Future[list[TileFile]] = field(default_factory=Future)
+    """The encoded tiles, or NotFiniteError."""
+    was_sent: bool = False
+    """Whether an upload was already attempted, in which case the syncer may have some tiles."""
+    withdrawn: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class InstallJob:
+    """Install a version by `rule`, "set" or "keep". `accepted` is this learner's pseudo-gradient in
+    that version, which counts `scale` times.
+    """
+
+    fragment: int
+    rule: str
+    update: Update
+    accepted: CutJob | None = None
+    scale: float = 0.0
+    withdrawn: bool = False
+
+
+Job = CutJob | InstallJob
+
+
+class CutHeader(msgspec.Struct, frozen=True, tag=True):
+    """Describes a `CutJob` to a process."""
+
+    fragment: int
+    codec: Codec | None
+    of_shard: bool
+
+
+class InstallHeader(msgspec.Struct, frozen=True, tag=True):
+    """Describes an `InstallJob` to a process. The files that it lists follow."""
+
+    fragment: int
+    rule: str
+    version: int
+    digest: str
+    scale: float
+    saves: bool
+    """Whether to write the version to disk."""
+    codecs: Sequence[Sequence[Codec | None]] = ()
+    """Those of each portion's `_Files`."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobResult:
+    """What a process reports about a job. For a cut, the files that it lists follow."""
+
+    files: Sequence[Codec] = ()
+    not_finite: str = ""
+    checksum: int = 0
+
+
+_Files = Sequence[TileFile | None]
+"""A tile's files for an install: the accepted pseudo-gradient, the full copy, the increments."""
+
+
+@dataclass(eq=False, slots=True)
+class _CutTask:
+    """This process's part of a cut. Only the first process has the `job`."""
+
+    header: CutHeader
+    job: CutJob | None
+    buffer: FragmentBuffer | None
+    """None if it is of the shard."""
+    events: Sequence[Event] = ()
+    """The buffer is in use until these have completed."""
+
+
+@dataclass(eq=False, slots=True)
+class _InstallTask:
+    """This process's part of an install, like `_CutTask`."""
+
+    header: InstallHeader
+    job: InstallJob | None
+    buffer: FragmentBuffer
+    updates: list[TileUpdate]
+    events: Sequence[Event] = ()
+
+
+class Jobs:
+    """One process's threads. `wake` is called when a job is ready for a boundary."""
+
+    def __init__(
+        self,
+        ranks: Ranks | Alone,
+        model: ModelAccess,
+        shard: ModelShard,
+        saved: SavedShard,
+        wake: Callable[[], None],
+        on_crash: Callable[[Exception], None],
+    ):
+        self.model, self.shard, self.saved = model, shard, saved
+        self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
+        self.ready: deque[_CutTask | _InstallTask] = deque()
+        """The next jobs, in the same order in every process."""
+        self.versions = [-1] * model.layout.num_fragments
+        """The installed version of each fragment."""
+        self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
+        """Processor time, by stage."""
+        self._theirs: dict[int, list[list[Portion]]] = {}
+        """In the first process: the portions of all others, by rank."""
+        if ranks.is_first:
+            self._theirs = {rank: model.division.portions(rank) for rank in range(1, ranks.size)}
+        self._open: set[Job] = set()
+        self._before_boundary: set[_CutTask | _InstallTask] = set()
+        self._ordered = queue.SimpleQueue[Job | None]()
+        self._done = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
+        self._is_current = [threading.Semaphore() for _ in self.versions]
+        """Taken while a fragment's shard is behind an install that has been prepared."""
+        self._stopped = False
+        prepare = self._hand_out if ranks.is_first else self._receive
+        self._threads = [
+            new_thread("before", partial(self._run, prepare), on_crash=self._crashed),
+            new_thread("after", partial(self._run, self._finish), on_crash=self._crashed),
+        ]
+
+    def start(self) -> None:
+        """Start the threads."""
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self, limit_s: float) -> None:
+        """Stop the threads."""
+        self._stopped = True
+        self._ordered.put(None)
+        self._done.put(None)
+        self.model.stop()
+        for thread in self._threads:
+            if thread.is_alive():
+                thread.join(limit_s)
+        self.saved.stop(limit_s)
+
+    def order(self, job: Job) -> None:
+        """In any thread of the first process: order a job."""
+        self._open.add(job)
+        self._ordered.put(job)
+
+    @property
+    def is_idle(self) -> bool:
+        """In the first process: whether every job has been carried out."""
+        return not self._open
+
+    def _run(self, work: Callable[[], None]) -> None:
+        with torch.no_grad(), on_stream(self.model.side):
+            work()
+
+    def _crashed(self, error: Exception) -> None:
+        """Have the training thread raise the error, unless it only comes from shutting down."""
+        if not self._stopped and self._ranks.is_at_work:
+            trace = None if isinstance(error, LinkError) else error
+            log.error("can't cut or install any more: %s", error, exc_info=trace)
+            self._on_crash(error)
+
+    @contextmanager
+    def _timed(self, stage: str) -> Iterator[None]:
+        began_s = time.thread_time()
+        yield
+        self.spent_s[stage] += time.thread_time() - began_s
+
+    # ------------------------------------------------------------ before
+
+    def _hand_out(self) -> None:
+        """In the first process: give every process its part of each job."""
+        while not self._stopped:
+            job = self._ordered.get()
+            match job:
+                case None:
+                    break
+                case CutJob():
+                    header = CutHeader(job.fragment, job.codec, job.of_shard)
+                    self._send_to_all(header)
+                    self._prepare_cut(header, job)
+                case InstallJob():
+                    self._hand_out_install(job)
+            del job  # don't hold its memory while waiting
+        self._send_to_all(None)
+
+    def _send_to_all(self, header: CutHeader | None) -> None:
+        for rank in self._theirs:
+            with self._timed("hand out"):
+                self._ranks.send(header, (), rank)
+
+    def _hand_out_install(self, job: InstallJob) -> None:
+        header = InstallHeader(
+            fragment=job.fragment,
+            rule=job.rule,
+            version=job.update.version,
+            digest=job.update.digest,
+            scale=job.scale,
+            saves=self.saved.is_due(job.fragment),
+        )
+        for rank in self._theirs:
+            with self._timed("hand out"):
+                self._send_install(header, job, rank)
+        own = [
+            [file and portion_of(file, portion) for file in _files_of(job, portion)]
+            for portion in self.shard.portions[job.fragment]
+        ]
+        job.update = replace(job.update, tiles=())  # free them: the job may wait for some steps
+        self._prepare_install(header, job, own)
+
+    def _send_install(self, header: InstallHeader, job: InstallJob, rank: int) -> None:
+        portions = self._theirs[rank][job.fragment]
+        files = [_files_of(job, portion) for portion in portions]
+        codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
+        blocks = (  # views, unless the process has columns
+            array[portion.blocks]
+            for portion, of_tile in zip(portions, files, strict=True)
+            for file in filter(None, of_tile)
+            for array in by_block(file)
+        )
+        self._ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
+
+    def _receive(self) -> None:
+        """In the other processes: receive the jobs. Even after `stop`, or the first would wait."""
+        while True:
+            header = self._ranks.receive(CutHeader | InstallHeader | None, 0)
+            match header:
+                case None:
+                    return
+                case CutHeader():
+                    self._prepare_cut(header, None)
+                case InstallHeader():
+                    self._prepare_install(header, None, self._receive_files(header))
+
+    def _receive_files(self, header: InstallHeader) -> list[_Files]:
+        portions = self.shard.portions[header.fragment]
+        with self._timed("hand out"):
+            return [
+                [codec and self._receive_file(codec, portion, 0) for codec in codecs]
+                for portion, codecs in zip(portions, header.codecs, strict=True)
+            ]
+
+    def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
+        file = TileFile.empty(codec, portion.size)
+        for array in by_block(file):
+            self._ranks.fill(array, rank)
+        return file
+
+    def _prepare_cut(self, header: CutHeader, job: CutJob | None) -> None:
+        if header.of_shard:
+            # All processes have to finish their tasks in the same order.
+            while self._before_boundary and not self._stopped:
+                time.sleep(SHORT_NAP_S)
+            self._open.discard(job)
+            self._done.put(_CutTask(header, job, None))
+            return
+        buffer = self.model.take_buffer(for_install=False)
+        if buffer is not None:
+            self._make_ready(_CutTask(header, job, buffer))
+
+    def _prepare_install(
+        self, header: InstallHeader, job: InstallJob | None, files: Sequence[_Files]
+    ) -> None:
+        fragment = header.fragment
+        # An install is computed from the shard, which must have caught up with the previous one.
+        while not self._stopped:
+            if self._is_current[fragment].acquire(timeout=NAP_S):
+                break
+        buffer = self.model.take_buffer(for_install=True)
+        if buffer is None:
+            return
+        accepted, updates = [], []
+        for cut, full, *increments in files:
+            if cut is not None:
+                accepted.append(cut)
+            updates.append(TileUpdate(full, tuple(filter(None, increments))))
+        keeps, out = header.rule == "keep", self.model.staging(buffer, fragment)
+        with self._timed("decode"):
+            self.shard.prepare(fragment, updates, accepted, header.scale, keeps, out)
+        self._make_ready(_InstallTask(header, job, buffer, updates))
+
+    def _make_ready(self, task: _CutTask | _InstallTask) -> None:
+        if not self._stopped:
+            self._before_boundary.add(task)
+            self.ready.append(task)
+            self._wake()
+
+    # ------------------------------------------------------------ in the training thread
+
+    def carry_out(self, num_jobs: int) -> list[Job]:
+        """Do the next jobs. All processes do the same ones now, and the first returns them."""
+        taken = [self.ready.popleft() for _ in range(num_jobs)]
+        cuts = [task for task in taken if isinstance(task, _CutTask)]
+        installs = [task for task in taken if isinstance(task, _InstallTask)]
+        copies = [FragmentCopy(task.header.fragment, task.buffer) for task in cuts if task.buffer]
+        writes = [
+            FragmentCopy(task.header.fragment, task.buffer, adds=task.header.rule == "keep")
+            for task in installs
+        ]
+        with self._timed("between steps"):
+            events = self.model.carry_out(copies, writes)
+        # Installs go first: a cut is encoded as a change from the version that was just installed.
+        for install in installs:
+            install.events = events
+            self.versions[install.header.fragment] = install.header.version
+            self._done.put(install)
+        for cut in cuts:
+            cut.events = events
+            self._done.put(cut)
+        self._before_boundary.difference_update(taken)
+        done: list[Job] = [task.job for task in taken if task.job is not None]
+        self._open.difference_update(done)
+        return done
+
+    def settle(self) -> None:
+        """Wait until the shard has caught up with the last boundary."""
+        is_through = threading.Event()
+        self._done.put(is_through)
+        while self._threads[-1].is_alive() and not is_through.wait(NAP_S):
+            pass
+
+    # ------------------------------------------------------------ after
+
+    def _finish(self) -> None:
+        while True:
+            task = self._done.get()
+            match task:
+                case None:
+                    return
+                case threading.Event():  # from `settle`
+                    task.set()
+                case _InstallTask():
+                    self._finish_install(task)
+                case _CutTask():
+                    self._finish_cut(task)
+            del task  # don't hold its memory while waiting
+
+    def _finish_install(self, task: _InstallTask) -> None:
+        header, fragment = task.header, task.header.fragment
+        version = Version(header.version, header.digest)
+        with self._timed("decode"), self.saved.changing(fragment, version, header.saves):
+            checksum = self.shard.advance(fragment, task.updates)
+        self._is_current[fragment].release()
+        wait_for(task.events)
+        self.model.give_back(task.buffer)
+        if task.job is not None:
+            results = [self._ranks.receive(JobResult, rank) for rank in self._theirs]
+            task.job.update.note_checksum(checksum + sum(result.checksum for result in results))
+        else:
+            self._ranks.send(JobResult(checksum=checksum), (), 0)
+
+    def _finish_cut(self, task: _CutTask) -> None:
+        header = task.header
+        encoded: list[Encoded] = []
+        not_finite = ""
+        wait_for(task.events)
+        try:
+            with self._timed("encode"):
+                copied = self.model.staging(task.buffer, header.fragment) if task.buffer else None
+                encoded = self.shard.encode(header.fragment, copied, header.codec)
+        except NotFiniteError as error:
+            not_finite = str(error)
+        if task.buffer:
+            self.model.give_back(task.buffer)
+        with self._timed("collect"):
+            if task.job is not None:
+                self._collect(task.job, encoded, not_finite)
+            else:
+                result = JobResult([portion.file.codec for portion in encoded], not_finite)
+                arrays = (array for file, shared in encoded for array in (*by_block(file), shared))
+                self._ranks.send(result, arrays, 0)
+
+    def _collect(self, job: CutJob, own: Sequence[Encoded], not_finite: str) -> None:
+        """In the first process: receive everybody's portions of a pseudo-gradient, and put them
+        together.
+        """
+        tiles = self.model.layout.tiles[job.fragment]
+        found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
+        for portion, encoded in zip(self.shard.portions[job.fragment], own, strict=False):
+            found[portion.tile.number].append((portion, encoded))
+        for rank, portions in self._theirs.items():
+            result = self._ranks.receive(JobResult, rank)
+            not_finite = not_finite or result.not_finite
+            for portion, codec in zip(portions[job.fragment], result.files, strict=False):
+                file = self._receive_file(codec, portion, rank)
+                shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
+                self._ranks.fill(shared, rank)
+                found[portion.tile.number].append((portion, Encoded(file, shared)))
+        if not_finite:
+            job.files.set_exception(NotFiniteError(not_finite))
+        else:
+            job.files.set_result([put_together(tile, found.pop(tile.number)) for tile in tiles])
+
+
+def _files_of(job: InstallJob, portion: Portion) -> _Files:
+    """The whole files from which a process needs one portion."""
+    number = portion.tile.number
+    cut = None if job.accepted is None else job.accepted.files.result()[number]
+    update = job.update.tiles[number]
+    return (cut, update.full, *update.increments)

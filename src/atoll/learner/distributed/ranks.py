@@ -1,0 +1,340 @@
+"""How the processes of one learner communicate with each other.
+
+Atoll's own messages use gloo groups of their own and host memory, so they never wait for a device.
+At each boundary, every process sends one row of status values. The rows are gathered during the
+next step, and read after it. Only `spread` uses the training's collectives, between two steps.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import chain
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import BarrierOptions, PrefixStore
+
+from atoll.common.links import LinkError
+from atoll.learner.distributed.addresses import address_towards, gloo_at, reachable_address
+from atoll.learner.distributed.devices import HOST
+from atoll.learner.errors import JoinError
+from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import log_crash, new_thread
+
+FOREVER = timedelta(days=300)
+WARN_S = 10.0
+"""Log a warning after waiting this long for other processes."""
+LEAST_PATIENCE_S = 600.0
+"""One process may save or evaluate alone for this long, or for the training's own timeout."""
+POLL_S = 0.02
+FAILED_PATIENCE_S = 10.0
+"""How long a process whose loop has raised waits to see whether the others' have too."""
+EVERY_PROCESS = (
+    "every process of a site has to call join(), call step() once after each optimizer step, "
+    "and end its loop after the same step"
+)
+OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
+"""Without it, restarted processes may get their predecessors' addresses (PyTorch issue 135712)."""
+TEXT_BYTES = 400
+PROGRESS_BYTES = 4000
+"""Enough for the most leases that a site can hold, with the largest numbers."""
+log = logging.getLogger("atoll.learner")
+T = TypeVar("T")
+
+
+class Row(NamedTuple):
+    """What a process sends at a boundary. From `stop` on, only the first process's fields count,
+    unless a thread of another has crashed.
+    """
+
+    ready: int = 0
+    """How many jobs it has done or is ready to do, in total."""
+    trained: int = 0
+    """How many steps its optimizer has taken."""
+    tokens: int = 0
+    leaves_within_s: float = math.inf
+    """See `StepReport`."""
+    is_closing: bool = False
+    stop: bool = False
+    """Ends `Together.cross_until` in all processes."""
+    joined: bool = False
+    now_s: float = 0.0
+    incarnation: int = 0
+    progress: bytes = b""
+    """A `RunProgress` as JSON."""
+    end: int = 0
+    """How the learner ended; 0 while it is running."""
+    code: str = ""
+    text: str = ""
+    """Why the learner ended, or its current trouble."""
+
+    def pack(self, into: memoryview) -> None:
+        """Write the row in a fixed-size format."""
+        text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
+        _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
+
+
+_ROW = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
+
+
+class Alone:
+    """The interface of `Ranks` for a learner with a single process."""
+
+    rank, size, is_first, is_at_work = 0, 1, True, True
+
+    def meet(self, has_failed: bool) -> bool:
+        """There is nobody to wait for."""
+        return True
+
+    def _nobody(self, *_: object) -> NoReturn:
+        raise AssertionError("there is no other process")
+
+    send = receive = fill = spread = _nobody
+
+    def exchange(self, plain: Any) -> list[Any]:
+        """A list with only this process's value."""
+        return [plain]
+
+    def agreed(self, work: Callable[[], T]) -> T:
+        """Run the function. Raises JoinError if it fails."""
+        try:
+            return work()
+        except ValueError as error:
+            raise JoinError(str(error)) from None
+
+
+class Ranks:
+    """This process and its peers in the same learner. The first one talks to the syncer."""
+
+    def __init__(self, join_s: float):
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.is_first = self.rank == 0
+        """Whether this process runs the driver."""
+        self._turn = 0
+        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
+        self._store = PrefixStore("atoll", store)
+        while isinstance(store, PrefixStore):
+            store = store.underlying_store
+        # `init_process_group` gives its timeout to the store too.
+        self.patience_s = max(LEAST_PATIENCE_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
+        """How long to wait for the others at a boundary."""
+        has_waited = threading.Event()
+
+        def warn_if_late() -> None:
+            if not has_waited.wait(WARN_S):
+                log.warning("%s", self._who_is_late())
+
+        new_thread("late", warn_if_late, on_crash=log_crash).start()
+        try:
+            self.address = self._find_address(getattr(store, "host", ""), join_s)
+            """Where the other processes reach this one."""
+            self._meetings = self._gloo_group(timeout=timedelta(seconds=join_s))
+            dist.barrier(self._meetings)
+        except RuntimeError as error:
+            why = str(error).partition("\n")[0]
+            raise JoinError(
+                f"this site's processes couldn't reach each other: {why}. "
+                f"{self._who_is_late()}. If torchrun restarted them, set {OWN_STORE}=1 in its "
+                "environment. If they are on several machines, set GLOO_SOCKET_IFNAME to the "
+                "network interface that connects them",
+                retryable=True,
+            ) from error
+        finally:
+            has_waited.set()
+        self.steps, self._outward, self._inward = (
+            self._gloo_group(timeout=FOREVER) for _ in range(3)
+        )
+        self._teams: dict[tuple[tuple[int, ...], bool], Any] = {}
+        self.num_bytes = [0, 0]
+        """How many bytes of tensors this process has sent and received in the background."""
+        self._mine = torch.empty(_ROW.size, dtype=torch.uint8, device=HOST)
+        self._rows = [torch.empty_like(self._mine) for _ in range(self.size)]
+        self._views = [byte_view(row) for row in (self._mine, *self._rows)]
+        self._work: dist.Work | None = None
+
+    def _find_address(self, first_node: str, limit_s: float) -> str:
+        """Wait for all processes. Each writes its address to the store, to say that it is there."""
+        keys = [f"{self._turn}/{rank}" for rank in range(self.size)]
+        own, until_s = address_towards(first_node), time.monotonic() + limit_s
+        self._store.set(keys[self.rank], own)
+        while not self._store.check(keys):  # `wait` would keep `_who_is_late` from using the store
+            if time.monotonic() > until_s:
+                raise RuntimeError(f"not all have called join() within {limit_s:g} s")
+            time.sleep(POLL_S)
+        return reachable_address(own, [self._store.get(key).decode() for key in keys])
+
+    def _gloo_group(self, **options: Any) -> Any:
+        with gloo_at(self.address):
+            return dist.new_group(backend="gloo", **options)
+
+    # ------------------------------------------------------------ at boundaries
+
+    def start_gather(self, row: Row) -> None:
+        """Start gathering the rows of all processes, without waiting."""
+        self._turn += 1
+        row.pack(self._views[0])
+        # `dist.all_gather` would take twice as long.
+        self._work = self.steps.allgather([self._rows], [self._mine])
+
+    def finish_gather(self) -> list[Row]:
+        """The rows from the previous boundary, if there was one. Waits for slower processes."""
+        work, self._work = self._work, None
+        if work is None:
+            return []
+        if not work.is_completed():
+            self._wait(work)
+        work.wait()
+        rows = [_ROW.unpack(view) for view in self._views[1:]]
+        return [Row._make((*figures, _text(code), _text(text))) for *figures, code, text in rows]
+
+    def _wait(self, work: dist.Work) -> None:
+        for limit_s in (min(WARN_S, self.patience_s), self.patience_s):
+            try:
+                work.wait(timedelta(seconds=limit_s))
+            except RuntimeError:
+                if work.is_completed():
+                    with explain_lost_connection():
+                        raise
+                if limit_s < self.patience_s:
+                    self._store.set(f"{self._turn}/{self.rank}", self.address)
+                    time.sleep(1.0)  # let the others report that they are waiting too
+                    log.warning("%s", self._who_is_late())
+            else:
+                return
+        raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
+
+    def meet(self, has_failed: bool) -> bool:
+        """Wait for the others before using the training's collectives. If this process `has_failed`
+        alone, they never come: then it returns False, so that the process can end with its error.
+        """
+        if not self.is_at_work:
+            return False
+        options = BarrierOptions()
+        options.device, options.timeout = HOST, FOREVER
+        work = self._meetings.barrier(options)
+        if not has_failed:
+            self._wait(work)
+            return True
+        with suppress(RuntimeError):
+            return bool(work.wait(timedelta(seconds=FAILED_PATIENCE_S)))
+        return False
+
+    def spread(self, values: Tensor, owner: int, team: tuple[int, ...]) -> None:
+        """Broadcast values within a team. On a GPU, this only queues the work."""
+        with explain_lost_connection():
+            dist.broadcast(values, owner, group=self._teams[team, values.is_cpu])
+
+    @property
+    def is_at_work(self) -> bool:
+        """False once the script has destroyed the process groups, as many do on exit."""
+        return dist.is_initialized()
+
+    def _who_is_late(self) -> str:
+        """A sentence that names the late processes. Those on time have set a key in the store."""
+        try:
+            there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
+            missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
+        except RuntimeError:  # the process that hosts the store has died
+            missing = ""
+        who = f"process {missing}" if missing else "another process"
+        return (
+            f"process {self.rank} of {self.size} is waiting for {who}. That is fine while it loads "
+            f"or saves, but {EVERY_PROCESS}"
+        )
+
+    # ------------------------------------------------------------ while joining
+
+    def exchange(self, plain: Any) -> list[Any]:
+        """Gather a value from every process, as JSON. Blocks until all have sent theirs."""
+        body = torch.frombuffer(bytearray(json.dumps(plain).encode()), dtype=torch.uint8)
+        sizes = [torch.empty(1, dtype=torch.int64, device=HOST) for _ in range(self.size)]
+        dist.all_gather(sizes, torch.tensor([body.numel()], device=HOST), group=self.steps)
+        lengths = [int(size) for size in sizes]
+        padded = torch.zeros(max(lengths), dtype=torch.uint8, device=HOST)
+        padded[: body.numel()] = body
+        bodies = [torch.empty_like(padded) for _ in range(self.size)]
+        dist.all_gather(bodies, padded, group=self.steps)
+        return [
+            json.loads(bytes(byte_view(received[:length])))
+            for received, length in zip(bodies, lengths, strict=True)
+        ]
+
+    def agreed(self, work: Callable[[], T]) -> T:
+        """Run the function in every process. If one fails, all raise its error."""
+        mine = ("", False)
+        try:
+            done = work()
+        except (LinkError, ValueError) as error:
+            # As in a single process, a ValueError is a mistake in the model or the script.
+            may_pass = isinstance(error, LinkError) and error.retryable
+            mine = (str(error) or type(error).__name__, may_pass)
+        said, retryable = zip(*self.exchange(mine), strict=True)
+        if any(said):
+            rank = next(rank for rank, text in enumerate(said) if text)
+            at = "" if len(set(said)) == 1 or rank == 0 else f"process {rank}: "
+            raise JoinError(f"{at}{said[rank]}", retryable[rank])
+        return done
+
+    def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
+        """Find the groups for `spread`: the training's own, unless its meshes have none."""
+        meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
+        groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
+        own = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
+        known = {tuple(team) for of_rank in self.exchange(list(own)) for team in of_rank}
+        for team in (team for team in teams if len(team) > 1):
+            group = own.get(team) if team in known else dist.new_group(team)
+            self._teams[team, False] = self._teams[team, True] = group
+            if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
+                self._teams[team, True] = self._gloo_group(ranks=team)
+
+    # ------------------------------------------------------------ in background threads
+
+    def send(self, plain: Any, tensors: Iterable[Tensor], to: int) -> None:
+        """Send a value as JSON, and then tensors. Waits until they are received."""
+        body = torch.frombuffer(bytearray(msgspec.json.encode(plain)), dtype=torch.uint8)
+        group = self._outward if self.is_first else self._inward
+        for tensor in chain((torch.tensor([body.numel()], device=HOST), body), tensors):
+            if tensor.numel():
+                with explain_lost_connection():
+                    dist.send(tensor, to, group=group)
+                self.num_bytes[0] += tensor.nbytes
+
+    def receive(self, kind: Any, source: int) -> Any:
+        """Receive the value of a `send`. Then call `fill` for each of its tensors."""
+        size = torch.empty(1, dtype=torch.int64, device=HOST)
+        self.fill(size, source)
+        body = torch.empty(int(size), dtype=torch.uint8, device=HOST)
+        self.fill(body, source)
+        return msgspec.json.decode(bytes(byte_view(body)), type=kind)
+
+    def fill(self, tensor: Tensor, source: int) -> None:
+        """Receive a tensor into this memory. Waits as long as necessary."""
+        if tensor.numel():
+            with explain_lost_connection():
+                dist.recv(tensor, source, group=self._inward if self.is_first else self._outward)
+            self.num_bytes[1] += tensor.nbytes
+
+
+def _text(padded: bytes) -> str:
+    return padded.rstrip(b"\0").decode()
+
+
+@contextmanager
+def explain_lost_connection() -> Iterator[None]:
+    """Replace gloo's error for a lost connection, which only names its own source files."""
+    try:
+        yield
+    except RuntimeError as error:
+        why = str(error).partition(". ")[0]
+        raise LinkError(f"another of this site's processes has died: {why}") from error

@@ -1,0 +1,222 @@
+"""Keeps a process's shard of the published model on disk, so that a restart downloads little.
+
+Each fragment has a file, which a thread rewrites after an install, at a limited rate. The first
+process says which installs are saved, so all processes have the same version of a fragment, unless
+they died in the middle. Such a fragment is downloaded again, and so is one whose file is damaged,
+from another run, or from a model that was sharded differently.
+
+The rate limit means that the files may be a few versions old. Those are downloaded as increments.
+
+With the folders of all processes, the model can be read without the syncer
+(`launcher/model/site_copy.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import queue
+import shutil
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from atoll.common.protocol.model_files import ModelFiles
+from atoll.common.store.disk import write_whole
+from atoll.deleting import IN_MODEL_COPY, delete_file, delete_own
+from atoll.learner.distributed.division import Box, Division
+from atoll.tensors.published import Version
+from atoll.tensors.raw_bytes import byte_view
+from atoll.threads import log_crash, new_thread
+
+EVERY_S = 5.0
+"""A fragment is saved at most this often."""
+WRITTEN_PER_S = 32 << 20
+"""The most that all processes on a machine write together, in bytes per second on average."""
+LEFT_FREE_BYTES = 256 << 20
+"""Nothing is written to a disk that is this full, because the syncer's log may be on it."""
+DESCRIPTION = "shard.json"
+READ_ERRORS = (OSError, SafetensorError, LookupError, ValueError, RuntimeError, msgspec.DecodeError)
+
+log = logging.getLogger("atoll.learner")
+
+
+class ShardDescription(msgspec.Struct, frozen=True):
+    """What a reader needs to know about a folder, if it has neither the model nor the syncer."""
+
+    run: str
+    run_id: str
+    rank: int
+    num_processes: int
+    boxes: dict[str, Box]
+    layout: dict[str, Any]
+    files: ModelFiles
+
+
+def about_shard(run_id: str, division: Division, rank: int) -> str:
+    """Identifies a run and a process's shard of its model."""
+    return f"{run_id} {division.fingerprint(rank)}"
+
+
+def fragment_file(folder: Path, fragment: int) -> Path:
+    """The file with a shard of one fragment."""
+    return folder / f"{fragment}.safetensors"
+
+
+def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
+    """A file's values, and their version and digest. Raises one of `READ_ERRORS`."""
+    with safe_open(path, "pt") as file:
+        said = file.metadata() or {}
+        if said.get("about") != about:
+            raise ValueError("it is from another run, or another number of processes")
+        values = file.get_tensor("values")
+    if said["crc32"] != _crc(values, said["version"]):
+        raise ValueError("it is damaged")
+    version, digest = json.loads(said["version"])
+    return values, (version, digest)
+
+
+def share_done_in(path: Path) -> float:
+    """How far the run was when this file was written. Raises one of `READ_ERRORS`."""
+    with safe_open(path, "pt") as file:
+        return float((file.metadata() or {}).get("share_done", 1.0))
+
+
+def _crc(values: Tensor, version: str) -> str:
+    return str(zlib.crc32(byte_view(values), zlib.crc32(version.encode())))
+
+
+def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
+    """The start of a safetensors file. The library would copy the values, and hold the
+    interpreter's lock while it writes them.
+    """
+    entry = {"dtype": "F32", "shape": [len(values)], "data_offsets": [0, values.nbytes]}
+    text = json.dumps({"__metadata__": metadata, "values": entry}).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
+
+
+class SavedShard:
+    """The files in `folder`, if there is one. `about` identifies the run and the shard.
+    `machine_bytes` is the size of all shards on the site's fullest machine.
+    """
+
+    def __init__(
+        self,
+        folder: Path | None,
+        about: str,
+        values: Sequence[Tensor],
+        share_done: Callable[[], float],
+        machine_bytes: int,
+    ):
+        self._folder, self._about, self._values = folder, about, values
+        self._share_done = share_done
+        self._pause_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
+        self._saved_s = [-math.inf] * len(values)
+        self._current: list[Version | None] = [None] * len(values)
+        self._written: list[Version | None] = [None] * len(values)
+        self._is_stopped = self._has_warned = False
+        self.description: ShardDescription | None = None
+        self._wanted = queue.SimpleQueue[tuple[int, Version] | None]()
+        self._thread = new_thread("shard", self._run, on_crash=log_crash)
+
+    def load(self, fragment: int) -> tuple[int, str] | None:
+        """Read a fragment into the shard. Returns its version and digest, if the file is usable."""
+        if self._folder is None:
+            return None
+        path = fragment_file(self._folder, fragment)
+        try:
+            values, version = read_fragment(path, self._about)
+            self._values[fragment].copy_(values)
+        except FileNotFoundError:
+            return None
+        except READ_ERRORS as error:
+            log.info("downloading fragment %d instead of reading %s: %s", fragment, path, error)
+            return None
+        return version
+
+    def is_due(self, fragment: int) -> bool:
+        """Whether to save the version that is installed next."""
+        if self._folder is None or time.monotonic() < self._saved_s[fragment] + self._pause_s:
+            return False
+        self._saved_s[fragment] = time.monotonic()
+        return True
+
+    @contextmanager
+    def changing(self, fragment: int, version: Version, saves: bool) -> Iterator[None]:
+        """The shard becomes this version inside the block."""
+        self._current[fragment] = None
+        yield
+        self._current[fragment] = version
+        if saves and self._folder is not None:
+            if self._thread.ident is None:
+                self._thread.start()
+            self._wanted.put((fragment, version))
+
+    def stop(self, limit_s: float) -> None:
+        """Finish the files that are due, if there is time."""
+        self._wanted.put(None)
+        if self._thread.is_alive():
+            self._thread.join(limit_s)
+        self._is_stopped = True
+
+    def finish(self, keeps: bool) -> None:
+        """After `stop`, if the run is over: save the final model, or else delete the files."""
+        if self._folder is None:
+            return
+        if not keeps:
+            with suppress(OSError):
+                delete_own(self._folder, IN_MODEL_COPY)
+            return
+        if self._thread.is_alive():
+            self._thread.join()
+        for fragment, version in enumerate(self._current):
+            if version is not None and version is not self._written[fragment]:
+                self._save(self._folder, fragment, version)
+
+    def _run(self) -> None:
+        assert self._folder is not None
+        for fragment, version in iter(self._wanted.get, None):
+            if self._is_stopped:
+                return
+            self._save(self._folder, fragment, version)
+
+    def _save(self, folder: Path, fragment: int, version: Version) -> None:
+        new = folder / "new"
+        try:
+            self._write(new, fragment, version)
+        except OSError as error:
+            if not self._has_warned:
+                log.warning("a restart will download the whole model again: %s", error)
+            self._has_warned = True
+        finally:
+            with suppress(OSError):
+                delete_file(new)
+
+    def _write(self, new: Path, fragment: int, version: Version) -> None:
+        if self._current[fragment] is not version:
+            return
+        values, folder = self._values[fragment], new.parent
+        folder.mkdir(parents=True, exist_ok=True)
+        is_described = any(self._written) and (folder / DESCRIPTION).exists()
+        if self.description is not None and not is_described:
+            write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
+        text = json.dumps([version.version, version.digest])
+        said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
+        said["share_done"] = str(self._share_done())
+        if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
+            raise OSError(f"{folder} would leave less than {LEFT_FREE_BYTES >> 20} MiB free")
+        with new.open("wb") as file:
+            file.write(_header(values, said))
+            file.write(byte_view(values))
+        if self._current[fragment] is version:  # otherwise it changed while we read it
+            new.replace(fragment_file(folder, fragment))
+            self._written[fragment] = version

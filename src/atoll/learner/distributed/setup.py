@@ -1,0 +1,125 @@
+"""Divides the model among the processes, and takes all the memory that Atoll will need for it."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+
+import msgspec
+from rich.filesize import decimal
+
+from atoll.common.machine import free_disk_bytes, free_memory_bytes
+from atoll.learner.distributed.division import Box, Division
+from atoll.learner.distributed.model_access import ModelAccess
+from atoll.learner.distributed.operations import Jobs
+from atoll.learner.distributed.ranks import Alone, Ranks
+from atoll.learner.distributed.saved_shard import SavedShard, about_shard
+from atoll.learner.distributed.shard import ModelShard
+from atoll.learner.distributed.weights import Weights
+from atoll.learner.driver import Channel
+from atoll.tensors import Layout
+from atoll.tensors.fastest import FASTEST
+from atoll.tensors.published import Version
+from atoll.tensors.sizes import DISK_SHARE, Needs, process_needs
+
+NO_COPY = (
+    "this site keeps no copy of the model, so a restart downloads all of it, and the model can't "
+    "be rescued from here: %s. Free some space, or use another disk (--checkpoint)"
+)
+log = logging.getLogger("atoll.learner")
+
+
+def jobs_for(
+    ranks: Ranks | Alone,
+    layout: Layout,
+    weights: Weights,
+    channel: Channel,
+    run_id: str = "",
+    folder: Path | None = None,
+) -> Jobs:
+    """This process's `Jobs`, not started yet. Its shard is saved in `folder`, if there is room.
+    All processes call this together, and all raise JoinError if one has too little memory.
+    """
+    own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
+    boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
+    division = ranks.agreed(lambda: Division(layout, boxes))
+    if isinstance(ranks, Ranks):
+        ranks.form_teams(division.teams, weights.given.values())
+    model, portions = ModelAccess(division, weights, ranks), division.portions(ranks.rank)
+    num_owned = sum(portion.size for portion in chain.from_iterable(portions))
+    needs = process_needs(
+        num_owned=num_owned,
+        own_bytes=sum(model.own_bytes),
+        buffer_bytes=model.buffer_bytes,
+        num_held=model.num_held,
+        has_gpu=model.side is not None,
+        codec="int4",
+    )
+    machines = _needs_by_machine(ranks, needs)
+    here = machines[socket.gethostname()]
+    ranks.agreed(lambda: _check_memory(here))
+    ranks.agreed(model.allocate)
+    # A copy is only of use if every process has its shard.
+    reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, here))
+    if any(reasons):
+        if ranks.is_first:
+            log.warning(NO_COPY, next(filter(None, reasons)))
+        folder = None
+    FASTEST.expect(num_owned)
+    shard = ModelShard(portions, model.dtypes, FASTEST)
+    saved = SavedShard(
+        folder,
+        about_shard(run_id, division, ranks.rank),
+        shard.values,
+        share_done=lambda: channel.progress.share_done,
+        machine_bytes=max(
+            sum(process.disk for process in machine) for machine in machines.values()
+        ),
+    )
+    return Jobs(ranks, model, shard, saved, channel.wake.set, channel.die)
+
+
+def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
+    """Read the shards from disk. Returns the fragments of which all have the same version."""
+    own = [jobs.saved.load(fragment) for fragment in range(len(jobs.versions))]
+    versions = {}
+    for fragment, (first, *others) in enumerate(zip(*ranks.exchange(own), strict=True)):
+        if first is not None and all(other == first for other in others):
+            versions[fragment] = Version(*first)
+    return versions
+
+
+def _needs_by_machine(ranks: Ranks | Alone, own: Needs) -> dict[str, list[Needs]]:
+    machines: dict[str, list[Needs]] = {}
+    for host, needs in ranks.exchange([socket.gethostname(), own]):
+        machines.setdefault(host, []).append(Needs(*needs))
+    return machines
+
+
+def _check_memory(processes: list[Needs]) -> None:
+    needed_bytes, free_bytes = sum(process.host for process in processes), free_memory_bytes()
+    if needed_bytes > free_bytes:
+        who = f"the {len(processes)} processes" if len(processes) > 1 else "the process"
+        raise ValueError(
+            f"{socket.gethostname()} has too little memory: Atoll needs {needed_bytes / 1e9:.1f} "
+            f"GB for {who} there, mostly for two copies of the model, and {free_bytes / 1e9:.1f} "
+            "GB are free. Give the job more, use more machines, or train adapters"
+        )
+
+
+def _why_no_room(folder: Path, own: Needs, processes: list[Needs]) -> str:
+    """Why this machine's shards would take too much of the disk. Empty if they fit."""
+    with suppress(OSError):
+        if sum(file.stat().st_size for file in folder.iterdir()) >= own.disk:
+            return ""  # after a restart they are there already, and are only replaced
+    needed_bytes, free_bytes = sum(process.disk for process in processes), free_disk_bytes(folder)
+    if needed_bytes <= DISK_SHARE * free_bytes:
+        return ""
+    return (
+        f"it takes {decimal(needed_bytes)}, and {decimal(free_bytes)} are free in {folder.parent} "
+        f"on {socket.gethostname()}. To leave room for the trainer's own files, it needs "
+        f"{decimal(round(needed_bytes / DISK_SHARE))}"
+    )

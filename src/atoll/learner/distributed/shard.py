@@ -1,0 +1,298 @@
+"""A process's shard of the published model, in fp32 in host memory, and the arithmetic on it.
+
+`rounded` below is a value in the dtype of the model's tensor. Without it, a bf16 model's rounding
+would count as work. Differences are taken in that dtype too: those of close values are exact.
+
+    a cut              encode(theta - rounded(published))
+    install, "set"     theta <- rounded(next)
+    install, "keep"    theta <- theta + (rounded(next - accepted) - rounded(published))
+
+`accepted` is this learner's own work that the `next` version already contains. Everything but the
+last addition is computed beforehand, so that the training thread makes one pass over the values.
+
+Buffers, such as BatchNorm statistics, are measurements, not work that adds up. An install always
+sets them, and a pseudo-gradient contains their values: differences from different versions could
+make a variance negative.
+
+The shard is the *installed* version. It changes in place (`advance`) only after the install, so
+there is never a second copy. Nothing here touches the model: values come and go in a `Staging`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from atoll.core.arithmetic import round_up
+from atoll.learner.distributed.devices import HOST
+from atoll.learner.distributed.division import Placed, Portion, Slice
+from atoll.tensors.codecs import decode_range, encode_range
+from atoll.tensors.kernels import Kernels, change_of
+from atoll.tensors.published import TileUpdate
+from atoll.tensors.raw_bytes import private_floats
+from atoll.tensors.settings import Codec
+from atoll.tensors.tile_files import TileFile, sum_of_bits
+from atoll.tensors.tiles import ALIGN, Tile
+
+WINDOW_NUMEL = 1 << 20
+"""A kernel gets this many values at a time: few enough for the cache, and enough that the Python
+between two calls hardly counts."""
+
+Staging = Mapping[Slice, Tensor]
+"""Flat memory for each slice of a fragment, in the dtype of its tensor, on any device."""
+Dtypes = Mapping[str, torch.dtype]
+
+
+class Encoded(NamedTuple):
+    """A portion of a pseudo-gradient: its blocks encoded, and the shared ones also as they are."""
+
+    file: TileFile
+    shared: Tensor
+
+
+class NotFiniteError(ValueError):
+    """A tensor has infinite or NaN values."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Overlap:
+    """A slice's values in one window: `there` in the slice, and `here` in the window."""
+
+    of: Slice
+    there: slice
+    here: slice | Tensor
+
+
+class _Window(NamedTuple):
+    """Some blocks of a portion, whose tensors have the same dtype in the model."""
+
+    at: slice
+    dtype: torch.dtype
+    overlaps: list[_Overlap]
+
+    @property
+    def is_one_slice(self) -> bool:
+        """Whether one slice has all its values, as is usual. Then they needn't be copied."""
+        there = self.overlaps[0].there
+        return bool(there.stop - there.start == self.at.stop - self.at.start)
+
+
+class ModelShard:
+    """One process's shard of each fragment. Different threads may use different fragments."""
+
+    def __init__(self, portions: Sequence[Sequence[Portion]], dtypes: Dtypes, kernels: Kernels):
+        self.portions, self._kernels = portions, kernels
+        sizes = [[portion.size for portion in of_fragment] for of_fragment in portions]
+        self.values = [private_floats(sum(size)) for size in sizes]
+        """Each fragment's portions, one after the other."""
+        self._values = [
+            flat.split_with_sizes(of_fragment)
+            for flat, of_fragment in zip(self.values, sizes, strict=True)
+        ]
+        self._windows = [
+            [_windows_of(portion, dtypes) for portion in of_fragment] for of_fragment in portions
+        ]
+
+    def _portions_of(self, fragment: int) -> Iterator[tuple[Portion, Tensor, list[_Window]]]:
+        lists = self.portions[fragment], self._values[fragment], self._windows[fragment]
+        return zip(*lists, strict=True)
+
+    def encode(self, fragment: int, copied: Staging | None, codec: Codec | None) -> list[Encoded]:
+        """Turn a copy of the model's values into a pseudo-gradient. Without a codec, encode the
+        values themselves without loss, or without a copy the installed version's. Raises
+        NotFiniteError.
+        """
+        found = []
+        for portion, values, windows in self._portions_of(fragment):
+            is_bf16 = all(window.dtype == torch.bfloat16 for window in windows)
+            exact: Codec = "bf16" if is_bf16 else "fp32"
+            file = TileFile.empty(portion.tile.codec(codec) if codec else exact, portion.size)
+            shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
+            for window in windows:
+                published, start = values[window.at], window.at.start
+                model = published if copied is None else _gathered(window, copied, published)
+                if codec is not None and not portion.tile.is_buffer:
+                    self._kernels.cut_(model, published, file, start)
+                    if len(shared):  # that is rare, so the kernel doesn't keep the change
+                        _keep_shared(portion, start, change_of(model, published), shared)
+                else:
+                    if codec is not None:  # a bf16 model only has a rounded copy of a buffer
+                        model = torch.where(model == published.to(model.dtype), published, model)
+                    own = _only_own(window, model)
+                    encode_range(file.codec, own, file.arrays, start)
+                    _keep_shared(portion, start, own, shared)
+            if not file.is_finite():
+                names = (
+                    placed.slice.name
+                    for placed in portion.placed
+                    if copied and _is_bad(copied[placed.slice])
+                )
+                raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
+            found.append(Encoded(file, shared))
+        return found
+
+    def prepare(
+        self,
+        fragment: int,
+        updates: Sequence[TileUpdate],
+        accepted: Sequence[TileFile],
+        scale: float,
+        keeps: bool,
+        out: Staging,
+    ) -> None:
+        """Compute what an install has to add to the model's values, or else replace them with."""
+        for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
+            (full, increments), adds = updates[number], keeps and not portion.tile.is_buffer
+            terms = [(increment, 1.0) for increment in increments]
+            if adds and accepted:
+                terms.append((accepted[number], -scale))
+            for window in windows:
+                at, published = window.at, values[window.at]
+                base = published if full is None else _decoded(full, at)
+                with _scattering(window, out) as target:
+                    self._kernels.install_(
+                        target, base, terms, at.start, published if adds else None
+                    )
+
+    def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
+        """Become the next version. Returns this process's part of its `tile_files.checksum`.
+
+        This empties `updates`, so that a full copy is freed as the shard fills up.
+        """
+        total = 0
+        for _, values, windows in self._portions_of(fragment):
+            full, increments = updates.pop(0)
+            for at, _, overlaps in windows:
+                window = values[at] if full is None else values[at].copy_(_decoded(full, at))
+                self._kernels.add_(window, [(increment, 1.0) for increment in increments], at.start)
+                total += sum(sum_of_bits(window[overlap.here]) for overlap in overlaps)
+        return total % 2**32
+
+    def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
+        """The published values of each slice. Don't write to them."""
+        for portion, values, _ in self._portions_of(fragment):
+            for placed in portion.placed:
+                found = values[placed.at : placed.at + placed.numel]
+                yield placed.slice, found if placed.mask is None else found[placed.mask]
+
+
+def portion_of(file: TileFile, portion: Portion) -> TileFile:
+    """A file with only a portion's blocks."""
+    if portion.size == file.size:
+        return file
+    found = TileFile.empty(file.codec, portion.size)
+    for target, source in zip(by_block(found), by_block(file), strict=True):
+        target.copy_(source[portion.blocks])
+    return found
+
+
+def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> TileFile:
+    """A tile's file, from the portions of all its owners."""
+    files = [encoded.file for _, encoded in portions]
+    if len(files) == 1:
+        return files[0]
+    is_mixed = any(file.codec != files[0].codec for file in files)  # exact, from several dtypes
+    whole = TileFile.empty("fp32" if is_mixed else files[0].codec, tile.size)
+    for (portion, _), file in zip(portions, files, strict=True):
+        _put(whole, portion.blocks, TileFile.of("fp32", file.values()) if is_mixed else file)
+    numbers = torch.arange(tile.size // ALIGN, device=HOST)
+    shared = torch.cat([numbers[portion.blocks][portion.shared] for portion, _ in portions])
+    if len(shared):
+        blocks, inverse = torch.unique(shared, return_inverse=True)
+        # Each value has one owner, and the others sent 0. Adding the bits also keeps a -0.
+        bits = torch.cat([encoded.shared for _, encoded in portions]).view(torch.int32)
+        values = bits.new_zeros(len(blocks), ALIGN).index_add_(0, inverse, bits)
+        _put(whole, blocks, TileFile.of(whole.codec, values.view(torch.float32).flatten()))
+    return whole
+
+
+def _put(whole: TileFile, blocks: Tensor | slice, file: TileFile) -> None:
+    for target, source in zip(by_block(whole), by_block(file), strict=True):
+        target[blocks] = source
+
+
+def by_block(file: TileFile) -> list[Tensor]:
+    """Views of a file's scales and codes, with a row for each block."""
+    return [array.view(file.size // ALIGN, -1) for array in file.arrays]
+
+
+def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
+    """Large slices are split, and small ones share a window."""
+    windows: list[_Window] = []
+    for placed in portion.placed:
+        dtype = dtypes[placed.slice.name]
+        for start, stop in _bounds(placed):
+            end = round_up(stop, ALIGN)
+            last = windows[-1] if windows else None
+            if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
+                windows.append(_Window(slice(start // ALIGN * ALIGN, end), dtype, []))
+            first, overlaps = windows[-1].at.start, windows[-1].overlaps
+            windows[-1] = _Window(slice(first, end), dtype, overlaps)
+            here: slice | Tensor = slice(start - first, stop - first)
+            there = slice(start - placed.at, stop - placed.at)
+            if placed.mask is not None:
+                here = placed.mask[there].nonzero().flatten().add_(start - first).int()
+                done = int(placed.mask[: there.start].count_nonzero())
+                there = slice(done, done + len(here))
+            overlaps.append(_Overlap(placed.slice, there, here))
+    return windows
+
+
+def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
+    stop = placed.at + placed.numel
+    for start in range(placed.at // ALIGN * ALIGN, stop, WINDOW_NUMEL):
+        yield max(start, placed.at), min(start + WINDOW_NUMEL, stop)
+
+
+def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
+    """The model's values in a window, on the host. Those of other processes are unchanged."""
+    if window.is_one_slice:
+        (overlap,) = window.overlaps
+        return copied[overlap.of][overlap.there].to(HOST)
+    model = published.to(window.dtype, copy=True)
+    for overlap in window.overlaps:
+        model[overlap.here] = copied[overlap.of][overlap.there].to(HOST)
+    return model
+
+
+@contextmanager
+def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
+    """Host memory for a window's values, which are in `out` after the block."""
+    first = window.overlaps[0]
+    if window.is_one_slice and out[first.of].is_cpu:
+        yield out[first.of][first.there]
+        return
+    values = torch.empty(window.at.stop - window.at.start, dtype=window.dtype, device=HOST)
+    yield values
+    for overlap in window.overlaps:
+        out[overlap.of][overlap.there].copy_(values[overlap.here])
+
+
+def _only_own(window: _Window, values: Tensor) -> Tensor:
+    """A window's values, with zeros in place of those of other processes."""
+    if window.is_one_slice:
+        return values
+    own = torch.zeros_like(values)
+    for overlap in window.overlaps:
+        own[overlap.here] = values[overlap.here]
+    return own
+
+
+def _keep_shared(portion: Portion, start: int, values: Tensor, shared: Tensor) -> None:
+    """Copy the blocks that have several owners from a window's values to `shared`."""
+    blocks = portion.shared - start // ALIGN
+    inside = (blocks >= 0) & (blocks < len(values) // ALIGN)
+    shared[inside] = values.view(-1, ALIGN)[blocks[inside]].float()
+
+
+def _decoded(file: TileFile, at: slice) -> Tensor:
+    return decode_range(file.codec, file.arrays, at.start, at.stop)
+
+
+def _is_bad(values: Tensor) -> bool:
+    return not bool(values.to(HOST).isfinite().all())

@@ -1,0 +1,231 @@
+"""A learner with several processes: they all do the same jobs between the same two steps.
+
+At each boundary, every process reports which jobs it is ready to do (`Row`), and reads the rows
+from the previous boundary. If a job was ready in every process then, they all do it now. The rows
+are one step old, so no process waits longer than it already does for the training loop's
+collectives. The run's progress and the decision to stop come from the same rows, so all processes
+agree on them.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import msgspec
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from atoll.common.links import LinkError
+from atoll.core import events as ev
+from atoll.core.messages import RunProgress
+from atoll.core.reasons import Reason
+from atoll.learner.distributed.lifeline import Lifeline
+from atoll.learner.distributed.operations import Job, Jobs
+from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, Row
+from atoll.learner.driver import Channel, Crossed, LearnerDriver, StepReport
+from atoll.learner.errors import LearnerOverError
+
+MIN_PATIENCE_S = 5.0
+"""When leaving, wait at least this long for the other processes to end their loops."""
+PAUSE_S = 0.01
+"""The pause between boundaries when no steps are being taken."""
+GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
+_PROGRESS = msgspec.json.Decoder(RunProgress)
+
+
+class Together:
+    """Replaces `OneProcess` in each process of a learner that has several. Only the first process
+    has a `driver`.
+    """
+
+    can_leave_alone = False
+    steps_ahead = 2
+
+    def __init__(self, ranks: Ranks, jobs: Jobs, channel: Channel, driver: LearnerDriver | None):
+        self.ranks, self.jobs, self.driver = ranks, jobs, driver
+        self._own = channel
+        """The driver's, in the first process. In all, it says whether a thread has crashed."""
+        self.channel = Channel()
+        """Not the driver's channel. It is filled from the rows, so every process sees the same."""
+        self.tokens = 0
+        """Tokens that all processes have trained on, as of the previous boundary."""
+        self.leaves_within_s = math.inf
+        """See `StepReport`. Also finite once a process has ended its loop."""
+        self.now_s = 0.0
+        """The first process's clock, so that all processes agree on deadlines."""
+        self._lifeline = Lifeline(ranks)
+        self._num_done = 0
+        self._num_trained = 0
+        self._out_of_step, self._raise_at_step = "", 0
+        self._rows: list[Row] = []
+
+    def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
+        """Count the optimizer's steps, to notice when processes are out of step."""
+
+        def stepped(*_: object) -> None:
+            self._num_trained += 1
+
+        return optimizer.register_step_post_hook(stepped)
+
+    # ------------------------------------------------------------ in the training thread
+
+    @property
+    def must_stop(self) -> bool:
+        """See `OneProcess`."""
+        return self.channel.progress.must_stop
+
+    def must_leave(self, was_told: bool) -> bool:
+        """Decided by the rows, not by `was_told`, so that all loops end after the same step."""
+        return self.leaves_within_s < math.inf
+
+    def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
+        """Do the jobs that were ready everywhere at the previous boundary, and send our row.
+
+        This only waits for processes that haven't yet reached the previous boundary.
+        """
+        self._raise_if_out_of_step()
+        rows = self._rows = self.ranks.finish_gather()
+        done: Sequence[Job] = ()
+        if rows:
+            self._apply_rows(rows)
+            num_done = min(row.ready for row in rows)
+            if num_done > self._num_done:
+                done = self.jobs.carry_out(num_done - self._num_done)
+                self._num_done = num_done
+        row = self._row(report, is_closing, stop)  # before the syncer can answer this report
+        if self.driver is not None:
+            self.driver.tell(Crossed(report._replace(tokens=self.tokens), done))
+        self.ranks.start_gather(row)
+
+    def cross_until(
+        self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
+    ) -> None:
+        """Keep doing jobs, without training, until `should_stop` is true in the first process."""
+        while True:
+            stop = self.driver is not None and should_stop(self.driver)
+            self.cross(report, is_closing=is_closing, stop=stop)
+            if self.channel.cause is not None:
+                return
+            if self._rows and self._rows[0].stop and self._rows[0].is_closing == is_closing:
+                return
+            time.sleep(PAUSE_S)
+
+    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
+        """Keep doing jobs, without training, until `is_there()`. All processes stop together."""
+        self.cross(report)
+        until_s = self.now_s + limit_s
+        while not is_there() and self.now_s < until_s and self.channel.over is None:
+            time.sleep(PAUSE_S)
+            self.cross(report)
+
+    def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
+        """See `OneProcess`."""
+        self.wait(report, is_over, math.inf)
+
+    def wait_until_joined(self, limit_s: float) -> str:
+        """See `OneProcess`. From here on, the processes watch each other."""
+
+        def should_stop(driver: LearnerDriver) -> bool:
+            theirs = driver.channel
+            is_late = time.monotonic() > driver.moved_s() + limit_s
+            return theirs.joined or theirs.over is not None or is_late
+
+        self._lifeline.start()
+        self.cross_until(StepReport(), should_stop, is_closing=False)
+        return self.channel.why_not_joined()
+
+    def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
+        """Send the remaining work once every process has ended its loop."""
+        until_s, limit_s = math.inf, leave.limit_s
+
+        def should_stop(driver: LearnerDriver) -> bool:
+            nonlocal until_s
+            channel = driver.channel
+            if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
+                left_s = min(limit_s, self.leaves_within_s)
+                until_s = time.monotonic() + left_s
+                driver.tell(replace(leave, limit_s=left_s))
+            is_over = channel.over is not None and self.jobs.is_idle
+            return is_over or time.monotonic() > until_s
+
+        # After the run's end, every loop has ended, and a process that is late is saving.
+        if self.channel.over is None:
+            self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
+        report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
+        self.cross_until(report, should_stop, is_closing=True)
+
+    def install_final(self, report: StepReport) -> None:
+        """Install the final model in every process."""
+        if self.driver is not None:
+            self.driver.order_final_model()
+        self.cross_until(report, lambda _: self.jobs.is_idle, is_closing=False)
+        self.say_goodbye()  # the run is over, so a restart would gain nothing
+
+    def say_goodbye(self) -> None:
+        """From now on, this process may exit without ending the others, which may be saving."""
+        self._lifeline.close(says_goodbye=True)
+
+    def stop(self, limit_s: float, is_in_order: bool) -> None:
+        """See `OneProcess`."""
+        self._lifeline.close(says_goodbye=False)
+        if self.driver is not None:
+            self.driver.wait_until_ended(limit_s)
+        self.jobs.stop(limit_s if is_in_order else 0.1)
+
+    def _apply_rows(self, rows: Sequence[Row]) -> None:
+        channel, first = self.channel, rows[0]
+        # All processes have to be at the same step. Otherwise their parameters differ.
+        trained = [row.trained for row in rows if not row.is_closing]
+        if len(set(trained)) > 1 and not self._out_of_step:
+            self._out_of_step = (
+                f"this site's processes are out of step (optimizer steps taken: {trained}): "
+                f"{EVERY_PROCESS}"
+            )
+            self._raise_at_step = max(trained) + 1
+        self._raise_if_out_of_step()
+        self.tokens = sum(row.tokens for row in rows)
+        self.leaves_within_s = min(row.leaves_within_s for row in rows)
+        self.now_s = first.now_s
+        channel.joined, channel.incarnation = first.joined, first.incarnation
+        channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))
+        for rank, row in enumerate(rows):
+            if row.end == HAS_DIED:
+                channel.cause = channel.cause or LinkError(f"in process {rank}: {row.text}")
+        if first.end == GOES_ON:
+            channel.trouble = first.text
+        elif first.end != HAS_DIED:
+            channel.over, channel.failed = Reason(first.code, first.text), first.end == HAS_FAILED
+
+    def _raise_if_out_of_step(self) -> None:
+        """Raise after the same step in every process, so that none of them hangs."""
+        if self._out_of_step and self._num_trained >= self._raise_at_step:
+            raise LearnerOverError(self._out_of_step)
+
+    def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
+        able = self._num_done + len(self.jobs.ready)
+        own = self._own
+        cause, over = own.cause, own.over
+        end, code, text = GOES_ON, "", own.trouble
+        if cause is not None:
+            end, text = HAS_DIED, f"{type(cause).__name__}: {cause}"
+        elif over is not None:
+            end = HAS_FAILED if own.failed else IS_OVER
+            code, text = over.code, over.sentence
+        return Row(
+            ready=able,
+            trained=self._num_trained,
+            tokens=report.tokens,
+            leaves_within_s=report.leaves_within_s,
+            is_closing=is_closing,
+            stop=stop,
+            joined=own.joined,
+            now_s=time.monotonic(),
+            incarnation=own.incarnation,
+            progress=msgspec.json.encode(own.progress),
+            end=end,
+            code=code,
+            text=text,
+        )

@@ -1,0 +1,176 @@
+"""Joins a run from a training loop that Atoll knows nothing about. This is a best effort.
+
+An optimizer's first step shows that training has begun, and which parameters are trained. The model
+and the job are guessed then (`atoll.learner.unedited.guess`), and from there on the loop is a
+`Site` like any other.
+
+A loop may have several optimizers, as in a GAN. Their updates are skipped until each has stepped
+once. Then the last one is known, after whose step it is safe to install new weights, and the model
+joins as it was initialised.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from atoll.common.protocol import site
+from atoll.core.scaling import RATE
+from atoll.core.workload.changes import TURN_OFF
+from atoll.learner.adapter import own_files
+from atoll.learner.adapter.forwards import after_each_step
+from atoll.learner.adapter.site import Site
+from atoll.learner.errors import JoinError, LearnerOverError
+from atoll.learner.join import terms_of
+from atoll.learner.learner import Learner
+from atoll.learner.learning_rate import current_learner
+from atoll.learner.scaled_steps import rate_of
+from atoll.learner.site_options import SiteOptions
+from atoll.learner.unedited.guess.loop import guess_loop
+from atoll.learner.unedited.guess.model import all_of, models_of, trained_by
+from atoll.learner.unedited.last_lines import LastLines
+
+MAX_SKIPPED = 20
+"""How many steps to wait for an optimizer that hasn't stepped yet. It may never be used."""
+CRASHED = (
+    "the command has crashed while it trained on slices of its batches. If it relies on their "
+    f"size, {TURN_OFF}"
+)
+OWN_LENGTH = (
+    "the run has a length of its own (--steps). If it ends before this loop does, the script is "
+    "ended there: its schedule is cut off, and its last lines won't run"
+)
+BY_HAND = "Call atoll.attach(model, optimizer) in the script instead"
+
+log = logging.getLogger("atoll.learner")
+
+
+class _GuessedSite(Site):
+    def __init__(self, guesses: str) -> None:
+        super().__init__()
+        self._guesses, self._finds_loader = guesses, True
+
+    def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
+        """In place of `watch` and `share`. The loop is already reading its loader."""
+        for model in models:
+            self.watch(model)
+        self._dealer.follow(models, loader)
+        self._inputs.prefetched_steps = 1 + self._dealer.num_prefetched
+        atexit.register(self._warn_if_crashed)
+
+    def _warn_if_crashed(self) -> None:
+        error = getattr(sys, "last_value", None)
+        is_scripts = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
+        if self._dealer.slicer.has_sliced and is_scripts:
+            log.warning(CRASHED)
+
+    def _counted_tokens(self) -> int:
+        """A loop may never call the model as a whole. Then every step counts the same."""
+        return super()._counted_tokens() or 1
+
+
+class AnyLoop:
+    """Watches the steps of all optimizers in this process."""
+
+    def __init__(self) -> None:
+        self._learner: Learner | None = None
+        self._last_lines: LastLines | None = None
+        self._trained: dict[Optimizer, set[int]] = {}
+        """The parameters of each optimizer that has stepped, in the order of their first steps."""
+        self._num_skipped = 0
+
+    @property
+    def is_ours(self) -> bool:
+        """False if the script has joined by itself."""
+        return current_learner() is self._learner
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Join, once all optimizers are known."""
+        if not self.is_ours or (self._learner is not None and optimizer in self._trained):
+            return
+        trained = trained_by(optimizer)
+        if not trained:
+            return  # it optimizes something else, such as an adversarial input
+        if self._learner is not None:
+            site.refuse(
+                f"the command began to train with a second {type(optimizer).__name__}, which "
+                f"isn't part of the run. A run trains one model once. {BY_HAND}"
+            )
+        self._trained[optimizer] = trained
+        self._num_skipped += 1
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None  # so that this step changes nothing
+        is_waiting = any(
+            other not in self._trained and trained_by(other) for other in all_of(Optimizer)
+        )
+        if not is_waiting or self._num_skipped >= MAX_SKIPPED:
+            self._join()
+
+    def before_forward(self, engine: Any) -> None:
+        """Join with a DeepSpeed engine that is about to train, unless it has no ZeRO."""
+        is_first = self.is_ours and self._learner is None and torch.is_grad_enabled()
+        if is_first and engine.zero_optimization():
+            self._take_part([engine.optimizer], engine.module)
+
+    def before_processes_part(self) -> None:
+        """Leave now, because the remaining work can't be sent without the process group."""
+        if self._last_lines is not None and sys.exception() is None:
+            self._last_lines.leave()
+
+    def _join(self) -> None:
+        working = dict(self._trained)
+        for optimizer, own in self._trained.items():
+            of_others = [ids for other, ids in working.items() if other is not optimizer]
+            if own <= set[int]().union(*of_others):  # a wrapper, which steps before its workers
+                del working[optimizer]
+        self._take_part(list(working))
+
+    def _take_part(self, optimizers: list[Optimizer], known_model: nn.Module | None = None) -> None:
+        try:
+            self._guess_and_join(optimizers, known_model)
+        except JoinError as error:  # the script might catch it, and train on alone
+            raise SystemExit(f"atoll: {error}") from None
+
+    def _guess_and_join(self, optimizers: list[Optimizer], known_model: nn.Module | None) -> None:
+        corrections = terms_of("", "", SiteOptions()).job
+        try:
+            is_known = known_model is not None and not corrections.model
+            models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
+            guessed = guess_loop(models, corrections)
+        except LookupError as error:
+            site.refuse(f"{error}. {BY_HAND}")
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        own_files.note_options()
+        ours = _GuessedSite(guessed.words)
+        assignment = ours.assign(guessed.job)
+        learner = self._learner = ours.join(model, optimizers)
+        if learner.data_group.group == 0:
+            log.info("found %s, trained by %s", _names(models), _names(optimizers))
+            if not assignment.ends_itself:
+                log.warning(OWN_LENGTH)
+        last_lines = self._last_lines = LastLines(learner, model, guessed.script)
+        ends_run = assignment.ends_itself or site.is_under_up()
+        last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
+        ours.follow(models, guessed.loader)
+
+        def report_step() -> None:
+            learner.show(**{RATE: max(map(rate_of, optimizers))})
+            if not ours.step(applied=not self._num_skipped):
+                last_lines.run_has_ended()
+            self._num_skipped = 0
+            last_lines.stepped()
+
+        after_each_step(learner, report_step)
+
+
+def _names(things: Iterable[object]) -> str:
+    return " and ".join(type(thing).__name__ for thing in things)

@@ -1,0 +1,87 @@
+"""Guesses the job of an unedited loop, at its first step."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.data import DataLoader
+
+from atoll.core.job import LEAST_ROWS, Data, Job
+from atoll.core.settings import LARGEST_BUDGET, JobSettings
+from atoll.learner.dataloader.draws import Draws, is_stream, read_draws
+from atoll.learner.dataloader.loaders import check_names, data_of, length_of
+from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
+from atoll.learner.unedited.guess.training import guess_training
+
+LEAST_ROWS_WITH_BATCH_NORM = 8
+"""ResNet-50 loses a point with batches of 8, and eleven with batches of 2 (arXiv 1803.08494)."""
+LONGEST_NAME = 100
+
+
+@dataclass(frozen=True, slots=True)
+class GuessedLoop:
+    """A loop's job, and what it was read from."""
+
+    job: Job
+    loader: DataLoader[Any] | None
+    script: ScriptLoop | None
+    words: str
+    """The guesses, as the settings that would correct them."""
+
+
+def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
+    """Raises LookupError if the corrections name a loader that the loop doesn't read."""
+    check_names()
+    script, draws = read_loop(), training_draws(corrections.rows)
+    if draws is None:
+        data = Data()
+    elif is_stream(draws.loader):
+        data = Data(order="begun_stream")
+    else:
+        data = replace(data_of(draws.loader), batch_size=draws.batch_rows)
+    accumulation = corrections.accumulation or _accumulation()
+    num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)
+    job = Job(
+        data,
+        accumulation,
+        steps=corrections.steps or num_batches // accumulation,
+        training=guess_training(),
+        ends_itself=True,
+        least_rows=max(LEAST_ROWS, corrections.least_rows or _least_rows_for(models)),
+    )
+    name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
+    words = (
+        f'model = "{name}", rows = {data.num_rows}, accumulation = {accumulation}, '
+        f"steps = {job.steps}, least_rows = {job.least_rows}"
+    )
+    return GuessedLoop(job, None if draws is None else draws.loader, script, words)
+
+
+def training_draws(num_rows: int = 0) -> Draws | None:
+    """Those of the loader that the loop reads; None if it reads none, or several. `num_rows` names
+    one by the size of its data.
+    """
+    used = read_draws()
+    if num_rows:
+        sizes = {length_of(draws.loader.dataset): draws for draws in used}
+        if num_rows not in sizes:
+            found = " and ".join(map(str, sizes)) or "no"
+            raise LookupError(f"[job] rows is {num_rows}, but the loop's loaders have {found} rows")
+        return sizes[num_rows]
+    return used[-1] if used and all(draws.is_used_up for draws in used[:-1]) else None
+
+
+def _accumulation() -> int:
+    state = sys.modules.get("accelerate.state")
+    return int(state.GradientState().num_steps) if state else 1
+
+
+def _least_rows_for(models: Sequence[nn.Module]) -> int:
+    parts = (part for model in models for part in model.modules())
+    has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in parts)
+    return LEAST_ROWS_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS

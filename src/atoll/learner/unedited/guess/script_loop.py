@@ -1,0 +1,226 @@
+"""Reads a script's training loop from its source, at an optimizer's step.
+
+    for epoch in range(1, args.epochs + 1):     14 epochs
+        train(model, loader)                    └ for batch in loader: 938 steps each
+        test(model)                             in epoch 14, the training is behind us here
+    torch.save(model.state_dict(), "net.pt")    and here
+
+The loop's length is the product of the lengths of all loops around the step. That is too long if
+the loop breaks off, so it only serves to show the run's progress. Any loop that can't be measured
+makes it unknown.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import math
+import operator
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from traceback import walk_stack, walk_tb
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+from atoll.learner.dataloader.loaders import length_of
+
+LOOPS = (
+    ast.For,
+    ast.AsyncFor,
+    ast.While,
+    ast.ListComp,
+    ast.SetComp,
+    ast.DictComp,
+    ast.GeneratorExp,
+)
+NOT_THE_SCRIPT = ("atoll", "torch", "fire", "hydra", "runpy")
+"""Packages whose own loops go over hooks or arguments."""
+SAME_LENGTH = ("enumerate", "tqdm", "track")
+"""Functions that yield as many items as their first argument has."""
+RANGES = ("range", "trange")
+FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
+"""The only calls that we repeat in order to learn a length."""
+OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.FloorDiv: operator.floordiv,
+}
+
+UNKNOWN = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+"""What working out an expression may raise."""
+
+_Place = tuple[FrameType, int]
+"""A function's frame, and the number of the line at which it is."""
+
+
+class _Line(NamedTuple):
+    """What the source says about the line at which a function is."""
+
+    loops: tuple[ast.stmt | ast.expr, ...]
+    """The loops around it, outermost first."""
+    calls: tuple[ast.Call, ...]
+    """All that the function makes."""
+
+
+@dataclass(frozen=True)
+class ScriptLoop:
+    """The loops around an optimizer's step. See `read_loop`."""
+
+    loops: frozenset[ast.AST]
+    trainers: frozenset[str]
+    """The names of the functions that lead to the step."""
+    num_steps: int | None
+    lines: Mapping[CodeType, int]
+    """Where each of those functions was."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the calling thread has left the loop, and no further training is in sight."""
+        return self._is_behind(walk_stack(inspect.currentframe()))
+
+    def was_behind_at(self, error: BaseException) -> bool:
+        """The same for the moment at which an error was raised."""
+        return self._is_behind(walk_tb(error.__traceback__))
+
+    def _is_behind(self, places: Iterable[_Place]) -> bool:
+        for frame, number in _in_script(places):
+            line = _line_at(frame.f_code, number)
+            if line is None:
+                return False
+            going_on = [loop for loop in line.loops if not _is_in_last_turn(loop, frame)]
+            has_trained = number > self.lines.get(frame.f_code, 0)
+            if self.loops & {*(going_on if has_trained else line.loops)}:
+                return False
+            first_ahead = going_on[0].lineno if going_on else number + 1
+            ahead = (call for call in line.calls if call.lineno >= first_ahead)
+            if any(_name_of(call) in self.trainers and _may_train(call, frame) for call in ahead):
+                return False
+        return True
+
+
+def read_loop() -> ScriptLoop | None:
+    """The loop that the calling thread is in. None if there is none, or some source is missing."""
+    places = _in_script(walk_stack(inspect.currentframe()))
+    loops: list[ast.AST] = []
+    collections: list[object] = []
+    for frame, number in reversed(places):
+        line = _line_at(frame.f_code, number)
+        if line is None:
+            return None
+        loops += line.loops
+        collections += [_collection_of(loop, frame) for loop in line.loops]
+    if not loops:
+        return None
+    trainers = frozenset(["step", *(frame.f_code.co_name for frame, _ in places)])
+    num_steps = math.prod(map(length_of, collections))
+    lines = {frame.f_code: number for frame, number in places}
+    return ScriptLoop(frozenset(loops), trainers, num_steps or None, lines)
+
+
+def _in_script(places: Iterable[_Place]) -> list[_Place]:
+    return [(frame, number) for frame, number in places if _is_script(frame)]
+
+
+def _is_script(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__", "").partition(".")[0] not in NOT_THE_SCRIPT
+
+
+@cache
+def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
+    """The loops and calls in a file, outer ones first. Loops are compared by identity."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except SyntaxError:  # it is being edited
+        return []
+    return [node for node in ast.walk(tree) if isinstance(node, (*LOOPS, ast.Call))]
+
+
+@lru_cache(maxsize=1024)
+def _line_at(code: CodeType, number: int) -> _Line | None:
+    in_file = _nodes_in(code.co_filename)
+    if not in_file:
+        return None
+    own_lines = {line for _, _, line in code.co_lines()}  # without the functions defined inside
+    nodes = [node for node in in_file if node.lineno in own_lines]
+    loops = [
+        node
+        for node in nodes
+        if isinstance(node, LOOPS) and node.lineno <= number <= (node.end_lineno or 0)
+    ]
+    return _Line(tuple(loops), tuple(node for node in nodes if isinstance(node, ast.Call)))
+
+
+def _is_in_last_turn(loop: ast.AST, frame: FrameType) -> bool:
+    """We only know that of a `range` with a step of 1."""
+    turns = _collection_of(loop, frame)
+    match loop:
+        case ast.For(ast.Name(name)) if isinstance(turns, range) and turns.step == 1:
+            turn = frame.f_locals.get(name, frame.f_globals.get(name))
+            return type(turn) is int and turn == turns.stop - 1
+    return False
+
+
+def _may_train(call: ast.Call, frame: FrameType) -> bool:
+    """`model.train()` and `scheduler.step()` only have the names of functions that do."""
+    if not isinstance(call.func, ast.Attribute):
+        return True
+    try:
+        owner = _value_of(call.func.value, frame)
+    except UNKNOWN:
+        return True
+    if call.func.attr == "train":
+        code = getattr(getattr(owner, "train", None), "__code__", None)
+        return "mode" not in getattr(code, "co_varnames", ())
+    is_schedule = any("Scheduler" in kind.__name__ for kind in type(owner).__mro__)
+    return owner is not None and not is_schedule
+
+
+def _name_of(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _collection_of(loop: ast.AST, frame: FrameType) -> object:
+    """What a loop goes through. None if that can't be found out without side effects."""
+    if not isinstance(loop, ast.For):
+        return None
+    if _names_in(loop.target) & _names_in(loop.iter):
+        return None  # as in `for epoch in range(epoch)`: the name has another value by now
+    source = loop.iter
+    while isinstance(source, ast.Call) and _name_of(source) in SAME_LENGTH and source.args:
+        source = source.args[0]
+    try:
+        if not (isinstance(source, ast.Call) and _name_of(source) in RANGES):
+            return _value_of(source, frame)
+        limits = [_value_of(limit, frame) for limit in source.args]
+        if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
+            limits[0] = 0  # a script that resumes from a checkpoint mustn't shorten the run
+        return range(*limits)
+    except UNKNOWN:
+        return None
+
+
+def _names_in(node: ast.AST) -> set[str]:
+    return {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
+
+
+def _value_of(expression: ast.expr, frame: FrameType) -> Any:
+    """Work out a simple expression, such as `args.epochs + 1`. Raises ValueError for any other."""
+    match expression:
+        case ast.Constant(value):
+            return value
+        case ast.Name(name):
+            return frame.f_locals[name] if name in frame.f_locals else frame.f_globals[name]
+        case ast.Attribute(owner, name):
+            return getattr(_value_of(owner, frame), name)
+        case ast.Subscript(owner, key):
+            return _value_of(owner, frame)[_value_of(key, frame)]
+        case ast.List(items) | ast.Tuple(items):
+            return [_value_of(item, frame) for item in items]
+        case ast.BinOp(left, sign, right) if type(sign) in OPERATORS:
+            return OPERATORS[type(sign)](_value_of(left, frame), _value_of(right, frame))
+        case ast.Call(ast.Name(name), [argument], []) if name in FUNCTIONS:
+            return FUNCTIONS[name](_value_of(argument, frame))
+    raise ValueError(expression)

@@ -1,0 +1,212 @@
+"""What `atoll run` does inside a process that has imported a training library.
+
+A known trainer gets Atoll's integration when it starts to train. Until one does, `AnyLoop` watches
+for an optimizer's step. A script that calls Atoll itself is left alone.
+Other packages add theirs with an entry point (`boot/sitecustomize.py`).
+
+These functions run in the middle of the library's import, so they import nothing until later.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from collections.abc import Callable
+from functools import cache
+from types import ModuleType
+from typing import Any
+
+from atoll.common.protocol import site
+from atoll.learner.adapter import own_files
+from atoll.learner.patching import wrap
+from atoll.learner.unedited.guess.command import data_source
+
+_has_trainer = False
+"""Whether a known trainer has started in this process."""
+_loop: Any = None
+
+
+def watch_optimizers(torch: ModuleType) -> None:
+    """Prepare for a training loop that Atoll doesn't know."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from atoll.learner.dataloader import draws
+
+    def before_step(optimizer: Any, *_: object) -> None:
+        if not _has_trainer:
+            _any_loop().before_step(optimizer)
+
+    def may_be_any_loop() -> bool:
+        return not _has_trainer and (not _has_learner() if _loop is None else _loop.is_ours)
+
+    os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
+    _pass_on_warnings()
+    own_files.note_written_files()
+    register_optimizer_step_pre_hook(before_step)
+    draws.watch(may_be_any_loop)
+    if site.WAIT_FOR_OPTIMIZER not in os.environ:
+        _watch_backward(torch.autograd)
+    if torch.distributed.is_available():
+        _watch_process_group(torch.distributed)
+
+
+def _watch_backward(autograd: ModuleType) -> None:
+    """Prepare for a loop that will never step an optimizer."""
+
+    @cache
+    def updates() -> Any:
+        from atoll.learner.unedited.no_optimizer import UpdatesByHand
+
+        return UpdatesByHand()
+
+    def backward(own: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
+        if not _has_trainer and _loop is None and not _has_learner():
+            updates().before_backward(tensors)
+        own(tensors, *args, **options)
+
+    wrap(autograd, "backward", backward)
+
+
+def _watch_process_group(distributed: Any) -> None:
+    """Most scripts with several processes end by destroying their group."""
+
+    def destroy_process_group(own: Callable[[Any], None], group: Any = None) -> None:
+        if _loop is not None and group in (None, distributed.group.WORLD):
+            _loop.before_processes_part()
+        own(group)
+
+    wrap(distributed, "destroy_process_group", destroy_process_group)
+
+
+def _pass_on_warnings() -> None:
+    """Tell the supervisor of each kind of warning once, so that `atoll up` can show it."""
+    told = set[str]()
+
+    def pass_on(record: logging.LogRecord) -> bool:
+        is_lasting = not hasattr(record, "is_passing")  # `up` would still show it days later
+        if record.levelno >= logging.WARNING and is_lasting and record.msg not in told:
+            told.add(record.msg)
+            site.tell("warning", record.getMessage())
+        return True
+
+    # A handler would keep Python and `join` from printing the log when nobody has set that up.
+    for name in ("atoll.learner", "atoll.kernels"):
+        logging.getLogger(name).addFilter(pass_on)
+
+
+def watch_engines(module: ModuleType) -> None:
+    """Prepare for an unknown loop with DeepSpeed, whose optimizer only steps flat copies."""
+
+    def before_forward(engine: Any) -> None:
+        if not _has_trainer and engine.optimizer is not None:
+            _any_loop().before_forward(engine)
+
+    _before(module.DeepSpeedEngine, "forward", before_forward)
+
+
+def _any_loop() -> Any:
+    global _loop
+    if _loop is None:
+        from atoll.learner.unedited.any_loop import AnyLoop
+
+        if not _has_learner():
+            site.refuse_second_training()
+        _loop = AnyLoop()
+    return _loop
+
+
+def separate_arguments(module: ModuleType) -> None:
+    """Give every `Trainer` an output folder of its own."""
+    _before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
+
+
+def separate_pushes(module: ModuleType) -> None:
+    """Let only one site push models and tokenizers."""
+    for owner in list(vars(module).values()):
+        is_defined_here = isinstance(owner, type) and owner.__module__ == module.__name__
+        if is_defined_here and "push_to_hub" in vars(owner):
+            own_files.keep_off_hub(owner)
+
+
+def watch_uploads(module: ModuleType) -> None:
+    """Say so if a site pushes in a way that `separate_pushes` doesn't cover."""
+    _before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
+
+
+def join_transformers(module: ModuleType) -> None:
+    """Give every `Trainer` the callback."""
+
+    def add_callback(trainer: Any) -> None:
+        from atoll.integrations.transformers import AtollCallback, continue_curves
+
+        continue_curves(trainer, os.environ[site.CURVE])
+        own_files.note_if_moved(str(trainer.args.output_dir))
+        if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
+            trainer.add_callback(AtollCallback())
+
+    _before(module.Trainer, "train", add_callback)
+    own_files.keep_off_hub(module.Trainer)
+
+
+def join_lightning(module: ModuleType) -> None:
+    """Give Lightning's `Trainer` the callback."""
+
+    def add_callback(trainer: Any) -> None:
+        from atoll.integrations.lightning import AtollCallback, continue_curves, move_checkpoints
+
+        continue_curves(trainer, os.environ[site.CURVE])
+        move_checkpoints(trainer)  # before it looks for one to resume from
+        if _takes_over(trainer.callbacks, AtollCallback):
+            trainer.callbacks.insert(0, AtollCallback())
+
+    _before(module.Trainer, "fit", add_callback)
+
+
+def join_torchtitan(module: ModuleType) -> None:
+    """Make torchtitan's `Trainer` a learner. Versions before 0.4 count as unknown loops."""
+    version = re.findall(r"\d+", getattr(sys.modules["torchtitan"], "__version__", ""))
+    if [*map(int, version)] < [0, 4] and not hasattr(module.Trainer, "engine_cls"):
+        return  # a clone that isn't installed has no version
+
+    def prepare(_: Any) -> None:
+        from atoll.integrations.torchtitan import continue_curve
+
+        global _has_trainer
+        _has_trainer = True  # it may step its optimizer to create the state for a checkpoint
+        metrics = sys.modules[module.MetricsProcessor.__module__]
+        continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
+
+    def take_part(trainer: Any) -> None:
+        from atoll.integrations.torchtitan import TitanLearner
+
+        if _takes_over([], TitanLearner):
+            TitanLearner(trainer).connect()
+
+    _before(module.Trainer, "__init__", prepare)
+    _before(module.Trainer, "train", take_part)
+
+
+def _takes_over(callbacks: list[object], ours: type) -> bool:
+    """A trainer is starting. Returns whether it needs Atoll's integration."""
+    global _has_trainer
+    _has_trainer = True
+    return not _has_learner() and not any(isinstance(callback, ours) for callback in callbacks)
+
+
+def _has_learner() -> bool:
+    from atoll.learner.learning_rate import current_learner
+
+    learner = current_learner()
+    return learner is not None and not learner.is_closed
+
+
+def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
+    """Call `hook` with the object before each call of a method."""
+
+    def method(own: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:
+        hook(self)
+        return own(self, *args, **options)
+
+    wrap(owner, name, method)

@@ -1,0 +1,368 @@
+"""One merger: keeps the uploads of its tiles, merges them, and writes the results to the store.
+
+It works on one group of tiles per thread, so its memory doesn't grow with a fragment's size, apart
+from the uploads themselves. Tiles don't affect each other, so the result has the same bits for any
+number of threads or mergers.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import groupby
+from math import fsum, inf
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from atoll.common.protocol.constants import KEPT_INCREMENTS
+from atoll.common.store import DiskFull, StoreError
+from atoll.common.store.interface import Blobs, Body
+from atoll.common.store.log import TileDamaged
+from atoll.common.store.log.chain import Chain, Saved, tile_digest
+from atoll.common.store.log.values import TileReader, TileWriter
+from atoll.deleting import delete_stored
+from atoll.syncer.merger import MergerFailed
+from atoll.syncer.merger.momentum import OuterMomentum
+from atoll.syncer.merger.orders import (
+    FULL,
+    NOT_FINITE,
+    STORE,
+    Checked,
+    Measures,
+    MergeOrder,
+    MergerSetup,
+    SendFolded,
+    UploadId,
+)
+from atoll.tensors import Layout
+from atoll.tensors.codecs import as_uint8, encode_range
+from atoll.tensors.fastest import FASTEST
+from atoll.tensors.merge import (
+    Measured,
+    MergedTiles,
+    MergeError,
+    TiledPseudoGradient,
+    measured,
+    merged_buffers,
+    momentum_after,
+    peak,
+    products,
+)
+from atoll.tensors.raw_bytes import fresh_bytes
+from atoll.tensors.settings import uplink_codecs
+from atoll.tensors.tile_files import TileFile
+from atoll.tensors.tiles import Tile
+from atoll.threads import thread_pool
+
+READERS = 16
+"""How many files to read from a bucket at once."""
+DROPPED_KEPT = 4096
+KEPT_VERSIONS = 2
+
+log = logging.getLogger("atoll.syncer")
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@dataclass
+class _Held:
+    """What has arrived of one upload."""
+
+    writer: TileWriter | None
+    """For version 0, which isn't kept in memory."""
+    tiles: dict[int, Measured] = field(default_factory=dict)
+    digests: dict[int, str] = field(default_factory=dict)
+    """Only of tiles that came without TLS, and so may have been damaged on the way."""
+    is_finite: bool = True
+    stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
+
+    @property
+    def arrived(self) -> Container[int]:
+        return self.tiles if self.writer is None else self.writer.saved
+
+
+class Merger:
+    """See `MergerCalls`. Its methods raise MergerFailed, and may be called from any threads."""
+
+    def __init__(self, setup: MergerSetup, blobs: Blobs) -> None:
+        # Tiles are merged side by side instead. On busy cores, torch's threads would spend a
+        # hundred times longer waiting for each other than computing.
+        torch.set_num_threads(1)
+        self.blobs = blobs
+        self.number = setup.number
+        self._uplink = setup.uplink
+        layout = Layout.from_dict(setup.layout)
+        self._tiles = layout.tiles
+        self._own_tiles = [
+            [tile for tile in tiles if tile.owner(setup.num_mergers) == self.number]
+            for tiles in layout.tiles
+        ]
+        FASTEST.expect(layout.numel)
+        self._momentum = OuterMomentum(setup.state_bytes, setup.scratch)
+        self._threads = thread_pool("tiles", setup.num_threads)
+        self._products = thread_pool("products", setup.num_threads)
+        self._folding = thread_pool("fold", setup.num_threads)
+        self._readers = thread_pool("read", READERS)
+        self._lock = threading.Lock()
+        self._uploads: dict[int, _Held] = {}
+        self._dropped: OrderedDict[int, None] = OrderedDict()
+        """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
+        self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
+        """The files of the newest increments. Every learner is about to download them."""
+
+    def close(self) -> None:
+        """Finish the work in progress."""
+        for pool in (self._threads, self._products, self._folding, self._readers):
+            pool.shutdown(cancel_futures=True)
+        self._momentum.close()
+
+    def ping(self) -> str:
+        """See `MergerCalls`."""
+        return FASTEST.trouble
+
+    # ------------------------------------------------------------ uploads
+
+    def has(self, upload: UploadId, tile: int) -> bool:
+        """Whether a tile has arrived. A second copy must not take memory."""
+        return tile in self._held(upload).arrived
+
+    @contextmanager
+    def receiving(
+        self, upload: UploadId, tile: int, num_bytes: int, stop: Callable[[], None]
+    ) -> Iterator[Tensor]:
+        """Memory for a tile to arrive in. `stop` is called if the upload is dropped meanwhile, or
+        the same tile is sent again, so a slow sender can't hold more than the syncer has allowed.
+        """
+        held = self._held(upload)
+        with self._lock:
+            earlier = held.stop_receiving.get(tile)
+            held.stop_receiving[tile] = stop
+            is_dropped = upload.number in self._dropped
+        if earlier is not None:
+            earlier()
+        if is_dropped:
+            stop()
+        try:
+            yield fresh_bytes(num_bytes)
+        finally:
+            with self._lock:
+                if held.stop_receiving.get(tile) is stop:
+                    del held.stop_receiving[tile]
+
+    def keep(self, upload: UploadId, number: int, raw: Tensor, is_protected: bool) -> None:
+        """Keep a tile that has arrived. Raises ValueError if it is malformed."""
+        held, tile = self._held(upload), self._tiles[upload.fragment][number]
+        file = TileFile.read(raw, tile)
+        of_cuts = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
+        allowed = ["fp32", "bf16"] if upload.into else sorted(of_cuts)
+        if file.codec not in allowed:
+            raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
+        if held.writer is not None:
+            with _failures():
+                if not file.is_finite():
+                    held.is_finite = False
+                elif upload.number not in self._dropped:
+                    held.writer.full(tile, file)
+            return
+        found = measured(FASTEST, tile, file)
+        digest = "" if is_protected else tile_digest(file.body)
+        with self._lock:
+            if number in held.tiles:
+                return  # the first copy stays
+            held.tiles[number] = found
+            if not is_protected:
+                held.digests[number] = digest
+
+    def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
+        """See `MergerCalls`."""
+        held, mine = self._held(upload), self._own_tiles[upload.fragment]
+
+        def missing() -> list[Tile]:
+            arrived = held.arrived
+            return [tile for tile in mine if tile.number not in arrived]
+
+        def read(tile: Tile) -> None:
+            name = files[tile.number]
+            body = self.blobs.get(name, tile.file_bytes("fp32" if upload.into else self._uplink))
+            if body is None:
+                return
+            if tile_digest(body) == digests[tile.number]:
+                with suppress(ValueError):  # a malformed tile counts as missing
+                    self.keep(upload, tile.number, as_uint8(body), is_protected=True)
+            delete_stored(self.blobs, [name])  # also a bad file, so that its name is free again
+
+        with _failures():
+            if files:
+                _side_by_side(self._readers, read, missing())
+            with self._lock:
+                for number, digest in list(held.digests.items()):
+                    if digest != digests[number]:  # damaged on the way
+                        del held.digests[number], held.tiles[number]
+            if not held.is_finite:
+                return Checked(is_finite=False)
+            absent = missing()
+            if absent:
+                return Checked(tuple(tile.number for tile in absent))
+            if held.writer is None:
+                is_finite = all(inf not in tile.squares for tile in held.tiles.values())
+                codecs = {held.tiles[tile.number].file.codec for tile in mine if not tile.is_buffer}
+                return Checked(is_finite=is_finite, codecs=frozenset(codecs))
+            saved = held.writer.finish(self.number)
+        if any(digests[number] != digest for number, digest in saved.tiles.items()):
+            raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
+        return Checked(saved=saved)
+
+    def drop(self, upload: int) -> None:
+        """See `MergerCalls`."""
+        with self._lock:
+            self._dropped[upload] = None
+            if len(self._dropped) > DROPPED_KEPT:
+                self._dropped.popitem(last=False)
+            held = self._uploads.pop(upload, None) or _Held(None)
+            stops = list(held.stop_receiving.values())
+        for stop in stops:
+            stop()
+
+    def _held(self, upload: UploadId) -> _Held:
+        with self._lock:
+            if upload.number in self._uploads:
+                return self._uploads[upload.number]
+            held = _Held(TileWriter(self.blobs, upload.into) if upload.into else None)
+            if upload.number not in self._dropped:
+                self._uploads[upload.number] = held
+            return held
+
+    # ------------------------------------------------------------ merges
+
+    def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
+        """See `MergerCalls`."""
+        held = [self._uploads[number].tiles for number in uploads]
+        tiles = [tile.number for tile in self._own_tiles[fragment] if not tile.is_buffer]
+
+        def compare(tile: int) -> list[list[float]]:
+            return products(FASTEST, [upload[tile].file for upload in held], sample).tolist()
+
+        squares = [[fsum(upload[tile].squares) for upload in held] for tile in tiles]
+        peaks = [[peak(upload[tile].file) for upload in held] for tile in tiles if sample is None]
+        return Measures(squares, _side_by_side(self._threads, compare, tiles), peaks)
+
+    def merge(self, order: MergeOrder) -> Saved:
+        """See `MergerCalls`."""
+        writer = TileWriter(self.blobs, order.name)
+        self._newest.append(writer.increments)
+        groups = [
+            list(tiles)
+            for _, tiles in groupby(self._own_tiles[order.fragment], lambda tile: tile.group)
+        ]
+        with _failures():
+            _side_by_side(
+                self._threads, lambda tiles: self._merge_group(order, tiles, writer), groups
+            )
+            return writer.finish(self.number)
+
+    def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
+        fragment, chain, settings = order.fragment, order.chain, order.settings
+        held = [(term, self._uploads[term.upload].tiles) for term in order.terms]
+        if tiles[0].is_buffer:
+            (tile,) = tiles
+            terms = [(arrived[tile.number].file, term.buffers) for term, arrived in held]
+            new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
+            writer.increment(tile, Measured(new, ()))
+            return
+        pseudo_gradients = [
+            TiledPseudoGradient(
+                [arrived[tile.number] for tile in tiles], term.parameters, term.is_guest
+            )
+            for term, arrived in held
+        ]
+        merged = MergedTiles(FASTEST, settings.rule, tiles, pseudo_gradients, self._multiply)
+        outer = settings.outer.at(chain.version + 1)
+        for index, tile in enumerate(tiles):
+            momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
+            if not is_valid:
+                momentum[:] = self._rebuilt(order, tile)
+            writer.increment(tile, merged.step_(index, momentum, outer, settings.downlink_codec))
+            self._momentum.keep(fragment, tile, order.name)
+
+    def _multiply(
+        self, product: Callable[[Tensor], Tensor], parts: Sequence[Tensor]
+    ) -> list[Tensor]:
+        """Let all cores work on a large matrix."""
+
+        def on_one_core(part: Tensor) -> Tensor:
+            torch.get_num_threads()  # only this gives a new thread's BLAS the process's limit
+            return product(part)
+
+        return _side_by_side(self._products, on_one_core, parts)
+
+    def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
+        """An estimate of a tile's outer momentum, from its last increments."""
+        reader, increments = self._reader(order.fragment), []
+        for stored in order.chain.increments[-KEPT_INCREMENTS:]:
+            outer = order.settings.outer.at(stored.version)
+            try:
+                increments.append((reader.file(stored, tile), outer))
+            except TileDamaged as error:  # the estimate can do without it, so keep merging
+                log.warning("%s", error)
+        return momentum_after(FASTEST, tile.size, increments) if increments else 0.0
+
+    # ------------------------------------------------------------ values
+
+    def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
+        """See `MergerCalls`."""
+        reader, writer = self._reader(fragment), TileWriter(self.blobs, name)
+
+        def fold_tile(tile: Tile) -> None:
+            writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
+
+        with _failures():
+            _side_by_side(self._folding, fold_tile, self._own_tiles[fragment])
+            return writer.finish(self.number)
+
+    def file(self, name: str) -> Body | None:
+        """One of the run's files, for a reader. Raises StoreError."""
+        kept = next((files[name] for files in list(self._newest) if name in files), None)
+        return self.blobs.get(name) if kept is None else kept.body
+
+    def folded(self, order: SendFolded) -> TileFile:
+        """A tile's values, for a reader that would otherwise have to download many increments."""
+        full, *increments = order.files
+        chain = Chain(full, tuple(increments))
+        tile = self._tiles[order.fragment][order.tile]
+        file = TileFile.empty(order.codec, tile.size)
+        with _failures():
+            values = self._reader(order.fragment).values(chain, tile)
+        encode_range(file.codec, values, file.arrays, 0)
+        return file
+
+    def _reader(self, fragment: int) -> TileReader:
+        return TileReader(self.blobs.get, self._tiles[fragment])
+
+
+def _side_by_side(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Do the work for all items side by side. Even after an error, none is still under way."""
+    if len(items) < 2:
+        return [work(item) for item in items]
+    futures = [pool.submit(work, item) for item in items]
+    try:
+        return [future.result() for future in futures]
+    finally:
+        wait([future for future in futures if not future.cancel()])
+
+
+@contextmanager
+def _failures() -> Iterator[None]:
+    try:
+        yield
+    except MergeError as error:
+        raise MergerFailed(NOT_FINITE, str(error)) from error
+    except StoreError as error:
+        raise MergerFailed(FULL if isinstance(error, DiskFull) else STORE, str(error)) from error

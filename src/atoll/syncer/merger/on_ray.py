@@ -1,0 +1,157 @@
+"""Mergers as Ray actors, one on each machine of a cluster.
+
+Ray only starts them and carries their calls. Tiles travel through the run's bucket, because Ray's
+object store costs four times as much per byte as a TLS socket. Actors aren't restarted: if one is
+lost, the syncer starts again with the machines that are there by then. They end with the syncer.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from atoll.common import machine
+from atoll.common.store.interface import Blobs
+from atoll.common.store.listing import own_names
+from atoll.common.store.log.reader import LOG
+from atoll.common.store.places import store_at
+from atoll.syncer.merger import MergerFailed, MergerLost
+from atoll.syncer.merger.orders import STORE, Failure, MergerSetup
+from atoll.syncer.merger.process import MAX_CALLS
+
+CONNECT_S = 10.0
+BUCKET_KEYS = ("AWS_", "GOOGLE_", "AZURE_")
+"""The syncer passes on the environment variables that start like this."""
+
+log = logging.getLogger("atoll.syncer")
+
+
+class _Actor:
+    """Runs in Ray's worker process."""
+
+    def __init__(self, setup: MergerSetup, last_entry: str, keys: dict[str, str]) -> None:
+        from atoll.syncer.merger.merger import Merger
+
+        os.environ.update(keys | dict(os.environ))  # the machine's own come first
+        blobs, self._store = store_at(setup.store), setup.store
+        # Ask by name first, because a network disk may give an old listing.
+        self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, last_entry))
+        state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
+        self._merger = Merger(replace(setup, state_bytes=state_bytes), blobs)
+
+    def call(self, method: str, *args: Any) -> Any:
+        if not self._sees_run:
+            fix = "mount that folder at the same path on every machine, or use a bucket"
+            return Failure(STORE, f"it can't see the run in {self._store}: {fix}")
+        try:
+            return getattr(self._merger, method)(*args)
+        except MergerFailed as error:
+            return Failure(error.code, str(error))
+
+
+class MergerActor:
+    """See `MergerHandle`."""
+
+    def __init__(self, actor: Any, name: str) -> None:
+        self._actor, self._name = actor, name
+
+    def call(self, method: str, *args: Any) -> Future[Any]:
+        """See `MergerHandle`."""
+        result = Future[Any]()
+        started = self._actor.call.remote(method, *args).future()
+        started.add_done_callback(partial(self._finished, result))
+        return result
+
+    def _finished(self, result: Future[Any], started: Future[Any]) -> None:
+        error = started.exception()
+        if error is not None:
+            why = " ".join(str(error).split())[-400:]
+            if "No module named" in str(error) or "pickle.loads" in str(error):
+                why += ": install the same version of Atoll on every machine of the cluster"
+            result.set_exception(MergerLost(f"{self._name} is lost: {why}"))
+            return
+        answer = started.result()
+        if isinstance(answer, Failure):
+            result.set_exception(MergerFailed(answer.code, f"{self._name}: {answer.sentence}"))
+        else:
+            result.set_result(answer)
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        """Learners don't connect to actors."""
+        connection.close()
+
+    def close(self) -> None:
+        """See `MergerHandle`."""
+        import ray
+
+        ray.kill(self._actor)
+
+
+def connect(address: str) -> None:
+    """Connect this process to a cluster. Raises ValueError, with the fix."""
+    try:
+        import ray
+    except ImportError as error:
+        raise ValueError("[service] ray needs Ray: run pip install 'ray[client]'") from error
+    on_sigterm = signal.getsignal(signal.SIGTERM)
+    try:
+        head = urlsplit(f"//{address.rpartition('/')[2]}")
+        if head.port:  # try it ourselves first, because Ray would keep trying for minutes
+            socket.create_connection((head.hostname, head.port), CONNECT_S).close()
+        if not ray.is_initialized():
+            ray.init(address, logging_level=logging.WARNING)
+    except (OSError, ValueError) as error:
+        raise ValueError(
+            f"can't reach the Ray cluster at {address!r} ({error}): start it with `ray start "
+            "--head`, or correct [service] ray"
+        ) from error
+    with suppress(ValueError):  # only the main thread can set a handler, and so can lose it
+        signal.signal(signal.SIGTERM, on_sigterm)  # Ray's own would exit without a last snapshot
+    if not _machines():
+        raise ValueError(f"the Ray cluster at {address!r} has no CPUs: add a machine to it")
+
+
+def _machines() -> list[Any]:
+    import ray
+
+    return [node for node in ray.nodes() if node["Alive"] and node["Resources"].get("CPU")]
+
+
+def cluster_memory_bytes() -> int:
+    """The memory that all mergers have together. The smallest machine decides, since all get the
+    same share of the tiles.
+    """
+    sizes = [node["Resources"]["memory"] for node in _machines()]
+    return int(len(sizes) * min(sizes, default=0))
+
+
+def start_actors(setup: MergerSetup, blobs: Blobs) -> list[MergerActor]:
+    """Start a merger on each machine that has CPUs."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    nodes = _machines()
+    if not nodes:
+        raise MergerLost("the Ray cluster has no machine with CPUs left")
+    # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
+    kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
+    keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
+    actors, last_entry = [], own_names(blobs, LOG)[-1]
+    for number, node in enumerate(sorted(nodes, key=lambda node: node["NodeID"])):
+        threads = max(setup.num_threads, int(node["Resources"]["CPU"]))
+        own = replace(setup, number=number, num_mergers=len(nodes), num_threads=threads, scratch="")
+        place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+        name = f"merger {number} on {node['NodeManagerHostname']}"
+        actor = kind.options(scheduling_strategy=place).remote(own, last_entry, keys)
+        actors.append(MergerActor(actor, name))
+    log.info("started a merger on each of the %d machines of the Ray cluster", len(actors))
+    return actors

@@ -1,0 +1,267 @@
+"""The syncer's side of its mergers: starts them, calls all of them, and adds up their answers.
+
+Where they run follows from the work of a round: the model's size times the number of learners. With
+little work, one merger runs inside the syncer's process. Otherwise each lane (`Layout.num_lanes`)
+gets a process, as far as there are cores: threads alone would wait for each other, since Python's
+TLS reads 16 kB at a time. With `[service] ray`, there is one merger on each machine of a cluster.
+
+This module doesn't import torch. Its methods block, except for `drop` and `hand_over`.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass
+from math import fsum
+from pathlib import Path
+from typing import Any
+
+from atoll.common import machine
+from atoll.common.protocol.tls import ServerContext
+from atoll.common.store import StoreError
+from atoll.common.store.interface import Blobs
+from atoll.common.store.log.chain import Chain, Saved, Stored, files_of, place_of
+from atoll.deleting import delete_stored
+from atoll.syncer.merger import MergerFailed, MergerLost
+from atoll.syncer.merger.orders import (
+    Checked,
+    GateCalls,
+    Measures,
+    MergeOrder,
+    MergerHandle,
+    MergerSetup,
+    UploadId,
+)
+from atoll.syncer.merger.process import MergerProcess, import_merger
+from atoll.tensors import Layout
+from atoll.tensors.settings import Codec
+from atoll.tensors.trust import Sums
+from atoll.threads import OnCrash, new_thread
+
+OWN_PROCESS_TILES = 32
+"""Mergers get their own processes if a round brings this many tiles' worth of values. That is about
+a second of work, and rounds are rarely shorter than two."""
+MIN_THREADS = 3
+"""A merger has at least this many, because they also wait for the disk."""
+PING_S = 1.0
+START_S = 300.0
+"""How long a merger may take to answer its first ping. Importing torch can take a minute."""
+SILENCE_S = 30.0
+"""A merger that hasn't answered for this long counts as dead."""
+
+
+@dataclass(frozen=True)
+class PoolOptions:
+    """What the mergers need from the syncer."""
+
+    blobs: Blobs
+    store: str
+    scratch: Path | None
+    uplink: Codec
+    num_learners: int
+    tls: ServerContext | None
+    on_ray: bool
+    gate: GateCalls
+    on_lost: OnCrash
+
+
+def num_processes(layout: Layout, num_learners: int, num_cores: int) -> int:
+    """How many merger processes a run gets; 0 for a merger inside the syncer."""
+    num_expected = max(2, num_learners)  # a lone learner is rarely meant to stay alone
+    if num_expected * layout.numel < OWN_PROCESS_TILES * layout.tile_numel:
+        return 0
+    power_of_two = 1 << (num_cores.bit_length() - 1)  # so that each gets the same number of lanes
+    return min(layout.num_lanes, power_of_two)
+
+
+class MergerPool:
+    """All mergers of a run. Its methods raise MergerFailed or MergerLost."""
+
+    def __init__(self, layout: Layout, options: PoolOptions) -> None:
+        self._options, self._layout = options, layout
+        self._closing, self._closed = threading.Event(), threading.Event()
+        self._answers: dict[int, str] = {}
+        """Each merger's last answer to a ping: why it is slow, if it is."""
+        cores = machine.num_cores()
+        num_own = num_processes(layout, options.num_learners, cores)
+        num_mergers = num_own or 1
+        setups = [
+            MergerSetup(
+                layout=layout.to_dict(),
+                uplink=options.uplink,
+                number=number,
+                num_mergers=num_mergers,
+                store=options.store,
+                scratch=str(options.scratch or ""),
+                state_bytes=int(machine.STATE_SHARE * machine.memory_bytes() / num_mergers),
+                num_threads=max(MIN_THREADS, cores // num_mergers),
+                tls=options.tls.files if options.tls else None,
+            )
+            for number in range(num_mergers)
+        ]
+        self.mergers: Sequence[MergerHandle] = ()
+        if not options.on_ray and not num_own:
+            self.mergers = [_Inside(setups[0], options)]
+            return
+        if options.on_ray:
+            from atoll.syncer.merger.on_ray import start_actors
+
+            self.mergers = start_actors(setups[0], options.blobs)
+        else:
+            self.mergers = [MergerProcess(setup, options.gate, self._lost) for setup in setups]
+        new_thread("mergers", self._watch, on_crash=self._lost).start()
+
+    @property
+    def warnings(self) -> list[str]:
+        """Why mergers are slower than they could be. This doesn't block."""
+        answers = set(self._answers.copy().values())
+        if isinstance(self.mergers[0], _Inside):  # nobody pings that one
+            answers = {self.mergers[0].merger.ping()}
+        return sorted(answer for answer in answers if answer)
+
+    def close(self) -> None:
+        """Stop the mergers, and wait until they have ended: new ones may need their memory."""
+        self._stop()
+        self._closed.wait()  # the thread that noticed a lost merger may still be at it
+
+    def _stop(self) -> None:
+        if self._closing.is_set():
+            return
+        self._closing.set()
+        try:
+            for merger in self.mergers:
+                merger.close()
+        finally:
+            self._closed.set()
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        """Give a learner's connection to the merger that has this lane's tiles."""
+        self.mergers[lane % len(self.mergers)].hand_over(connection, number, lane)
+
+    def drop(self, upload: int) -> None:
+        """See `MergerCalls`."""
+        for merger in self.mergers:
+            merger.call("drop", upload)
+
+    def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
+        """See `MergerCalls`."""
+        found: list[Checked] = self._call("check", upload, digests, files)
+        missing = tuple(sorted(tile for checked in found for tile in checked.missing))
+        saved = sum((checked.saved for checked in found), Saved())
+        codecs = frozenset(codec for checked in found for codec in checked.codecs)
+        return Checked(missing, all(checked.is_finite for checked in found), saved, codecs)
+
+    def measure(
+        self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
+    ) -> Sums:
+        """See `MergerCalls`. `lr` is the outer learning rate."""
+        found: list[Measures] = self._call("measure", fragment, uploads, sample)
+        zeros = [0.0] * len(uploads)  # a fragment may have only buffers
+        squares = [row for measures in found for row in measures.squares] or [zeros]
+        peaks = [row for measures in found for row in measures.peaks] or [zeros]
+        no_products = [zeros] * len(uploads)
+        products = [rows for measures in found for rows in measures.products] or [no_products]
+        return Sums(
+            squares=_added(squares),
+            products=tuple(_added(rows) for rows in zip(*products, strict=True)),
+            peaks=tuple(max(of_tiles) for of_tiles in zip(*peaks, strict=True)),
+            parameter_squares=chain.full.squares,
+            # While work keeps its direction, each increment is lr times the momentum.
+            momentum_squares=chain.increments[-1].squares / lr**2 if chain.increments else 0.0,
+        )
+
+    def merge(self, order: MergeOrder) -> Stored:
+        """See `MergerCalls`."""
+        return self._write(order.name, order.chain, "merge", order)
+
+    def fold(self, fragment: int, chain: Chain, name: str) -> Stored:
+        """See `MergerCalls`."""
+        return self._write(name, chain, "fold", fragment, chain, name)
+
+    def discard(self, name: str) -> None:
+        """Delete the files of a version that will never be in the log. They may fill the disk."""
+        num_tiles = len(self._layout.tiles[place_of(name)[0]])
+        with suppress(StoreError):
+            delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
+
+    def _write(self, name: str, chain: Chain, method: str, *args: object) -> Stored:
+        try:
+            saved: Saved = sum(self._call(method, *args), Saved())
+        except MergerFailed:
+            self.discard(name)
+            raise
+        return saved.stored(name, len(self.mergers), chain.newest)
+
+    def _call(self, method: str, *args: object) -> list[Any]:
+        """Call all mergers. Even after a failure, none of them is still at work."""
+        futures = [merger.call(method, *args) for merger in self.mergers]
+        wait(futures)
+        return [future.result() for future in futures]
+
+    def _watch(self) -> None:
+        """Ping the mergers until one is lost. That raises, and so ends up in `_lost`."""
+        while not self._closing.wait(PING_S):
+            pings = [merger.call("ping") for merger in self.mergers]
+            for number, ping in enumerate(pings):
+                self._await_ping(number, ping)
+
+    def _await_ping(self, number: int, ping: Future[Any]) -> None:
+        patience_s = SILENCE_S if number in self._answers else START_S
+        # Count our own waits, not the clock: the whole machine may have been frozen.
+        silent_s = 0.0
+        while not wait([ping], PING_S).done:
+            silent_s += PING_S
+            if silent_s >= patience_s:
+                raise MergerLost(f"merger {number} hasn't answered for {silent_s:.0f} s")
+        self._answers[number] = ping.result()
+
+    def _lost(self, error: Exception) -> None:
+        """End the other mergers too, so that nobody waits for them."""
+        if not self._closing.is_set():
+            self._options.on_lost(error)
+            self._stop()
+
+
+def _added(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
+    """The sum of each column. It is rounded only once, so the order of the rows doesn't matter."""
+    if len(rows) == 1:
+        return tuple(rows[0])
+    return tuple(_sum(column) for column in zip(*rows, strict=True))
+
+
+def _sum(values: Sequence[float]) -> float:
+    try:
+        return fsum(values)
+    except ValueError:  # products of huge values overflow in both directions
+        return float("nan")
+
+
+class _Inside:
+    """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
+
+    def __init__(self, setup: MergerSetup, options: PoolOptions) -> None:
+        import_merger()
+        from atoll.syncer.merger.merger import Merger
+        from atoll.syncer.merger.server import TileServer
+
+        self.merger = Merger(setup, options.blobs)
+        self._server = TileServer(self.merger, options.gate, options.tls, options.on_lost)
+
+    def call(self, method: str, *args: Any) -> Future[Any]:
+        future = Future[Any]()
+        try:
+            future.set_result(getattr(self.merger, method)(*args))
+        except MergerFailed as error:
+            future.set_exception(error)
+        return future
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        self._server.serve(connection, number, lane)
+
+    def close(self) -> None:
+        self._server.close()
+        self.merger.close()

@@ -1,0 +1,163 @@
+"""A merger as a process of its own: `MergerProcess` is the syncer's end, and `main` the other.
+
+The process gets two sockets. One carries calls (`pipe.py`). Through the other, the syncer hands
+over learners' connections before TLS has begun. So the run needs only one port, and no byte of a
+tile passes through the syncer. The process exits as soon as the syncer's end is closed, even if the
+syncer was killed.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import logging
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from atoll.syncer.merger import MergerLost
+from atoll.syncer.merger.orders import GateCalls, MergerCalls, MergerSetup, Permit, TileRequest
+from atoll.syncer.merger.pipe import Pipe, read_first
+from atoll.threads import OnCrash, thread_pool
+
+HANDED = struct.Struct("<QI")
+"""What comes with a connection: its number, and its lane."""
+MAX_CALLS = 64
+KEEP_MEMORY = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 40),
+}
+"""Makes glibc reuse freed memory. Getting fresh pages for each tile costs more than merging it."""
+
+log = logging.getLogger("atoll.syncer")
+
+
+class MergerProcess:
+    """See `MergerHandle`. Calls and connections wait in the sockets until the process is ready."""
+
+    def __init__(self, setup: MergerSetup, gate: GateCalls, on_lost: OnCrash) -> None:
+        calls, their_calls = socket.socketpair()
+        self._connections, their_connections = socket.socketpair(type=socket.SOCK_DGRAM)
+        self._connections.setblocking(False)
+        descriptors = (their_calls.fileno(), their_connections.fileno())
+        with their_calls, their_connections:
+            self.process = subprocess.Popen(
+                # -P: never import files that happen to be in the current folder
+                [sys.executable, "-P", "-m", __name__, *map(str, descriptors)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=descriptors,
+                env=KEEP_MEMORY | dict(os.environ),
+                process_group=0,  # Ctrl-C is for the syncer, which stops its mergers last
+            )
+        self._number, self._on_lost = setup.number, on_lost
+
+        def start(method: str, arguments: tuple[Any, ...]) -> Any:
+            return getattr(gate, method)(*arguments)
+
+        self._pipe = Pipe(calls, GateCalls, start, MergerCalls, self._lost)
+        self._pipe.open(first=setup)
+
+    def call(self, method: str, *args: Any) -> Future[Any]:
+        """See `MergerHandle`."""
+        return self._pipe.call(method, *args)
+
+    def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        """See `MergerHandle`. If the merger is far behind, the client has to connect again."""
+        with connection, suppress(OSError):
+            socket.send_fds(self._connections, [HANDED.pack(number, lane)], [connection.fileno()])
+
+    def close(self) -> None:
+        """See `MergerHandle`. It has nothing to save."""
+        self.process.kill()
+        self.process.wait()
+        self._pipe.close()
+        self._connections.close()
+
+    def _lost(self, error: Exception) -> None:
+        if isinstance(error, MergerLost):
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(5.0)
+            how = f"has ended with code {self.process.returncode}"
+            if self.process.returncode == -9:
+                how = "was killed, perhaps because this machine ran out of memory"
+            error = MergerLost(f"merger {self._number} (process {self.process.pid}) {how}")
+        self._on_lost(error)
+
+
+class _RemoteGate:
+    """See `GateCalls`."""
+
+    def __init__(self, pipe: Pipe) -> None:
+        self._pipe = pipe
+
+    def admit(self, request: TileRequest) -> Future[Permit]:
+        return self._pipe.call("admit", request)
+
+    def done(self, learner: str, upload: int, received: int, sent: int) -> None:
+        self._pipe.tell("done", learner, upload, received, sent)
+
+
+def import_merger() -> None:
+    """Import torch and the rest, and hide them from the garbage collector. Otherwise it slows the
+    import down, and each full collection stops all threads while it visits torch's objects.
+    """
+    if "torch" in sys.modules:
+        return  # this process isn't only ours
+    gc.disable()
+    importlib.import_module("atoll.syncer.merger.server")
+    gc.freeze()
+    gc.enable()
+
+
+def main(calls: socket.socket, connections: socket.socket) -> None:
+    """Run a merger until the syncer is gone."""
+    # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    import_merger()
+    from atoll.common.protocol.tls import server_context
+    from atoll.common.store.places import store_at
+    from atoll.syncer.merger.merger import Merger
+    from atoll.syncer.merger.server import TileServer
+
+    body = read_first(calls)
+    if not body:
+        return
+    setup = msgspec.msgpack.decode(body, type=MergerSetup)
+    logging.basicConfig(format=f"%(asctime)s %(levelname)s merger {setup.number}: %(message)s")
+    merger = Merger(setup, store_at(setup.store))
+    threads = thread_pool("call", MAX_CALLS)
+
+    def start(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
+        return threads.submit(getattr(merger, method), *arguments)
+
+    pipe = Pipe(calls, MergerCalls, start, GateCalls, _exit)
+    pipe.open()
+    tls = server_context(*map(Path, setup.tls)) if setup.tls else None
+    server = TileServer(merger, _RemoteGate(pipe), tls, _exit)
+    while True:
+        handed, descriptors, *_ = socket.recv_fds(connections, HANDED.size, 1)
+        for descriptor in descriptors:  # none if this process has too many open files
+            server.serve(socket.socket(fileno=descriptor), *HANDED.unpack(handed))
+
+
+def _exit(error: Exception) -> None:
+    """Exit at once, from any thread. Files are complete or absent, so that is always safe."""
+    is_bug = not isinstance(error, MergerLost)
+    if is_bug:
+        log.error("this merger can't continue", exc_info=error)
+    os._exit(int(is_bug))
+
+
+if __name__ == "__main__":
+    main(*(socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[1:]))

@@ -1,0 +1,48 @@
+"""A machine stops answering at the worst moment: when the run ends, or while `down` needs it."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import sites_in
+from atoll.launcher.core import ToPart
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.engines.ssh import Ssh
+from atoll.launcher.found_run import FoundRun
+from atoll.launcher.model_search import ModelSearch, _SavedCopy
+from atoll.launcher.node.part import Part
+from atoll.launcher.up import Launch
+from atoll.launcher.wanted import Wanted
+
+ON = "ssh://box"
+
+
+def refuse(*_: object) -> NoReturn:
+    raise EngineError("can't log in to box")
+
+
+def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = sites_in({"run": {"run": "reef"}, "site": [{"name": "box", "on": ON, "command": "a"}]})
+    launch = Launch(Wanted(file, RunFolder(tmp_path)))
+    launch.core.parts["box"] = Part("reef", file.sites[0])
+    monkeypatch.setattr(Ssh, "stop", refuse)
+    launch._carry_out(ToPart("stop", "box"))
+    assert [incident.name for incident in launch.progress.incidents] == ["box"]
+
+
+def test_empty_log_is_no_proof_while_a_copy_cannot_be_downloaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ModelSearch, "_copies", lambda _: [_SavedCopy("box", 0.0, {})])
+    monkeypatch.setattr(ModelSearch, "_read_copy", refuse)
+    run = FoundRun("reef", RunFolder(tmp_path))
+    search = ModelSearch(run, False, True, print, ExitStack(), has_read_log=True)
+    with pytest.raises(EngineError, match="can't be downloaded"):
+        search.search()

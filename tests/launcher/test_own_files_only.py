@@ -1,0 +1,233 @@
+"""Commands delete only what Atoll has written, and no other machine decides what happens here.
+
+A stand-in for `ssh` runs each command on this machine, with a home folder for each host.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from atoll.common.protocol.addresses import Address
+from atoll.common.store.log import RunExists
+from atoll.common.store.log.identity import delete_run, reserve
+from atoll.common.store.places import store_at
+from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.config.sites import SiteTable
+from atoll.launcher.engines import Engine, engine_at
+from atoll.launcher.engines.calls import EngineError
+from atoll.launcher.node.part import Part, syncers_store
+from atoll.launcher.outputs import remove_part
+from atoll.launcher.survey import has_lost_log
+from cli.served import command
+from launcher.strangers import files_in, plant_strangers
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
+SSH = """#!/bin/bash
+host=${@: -2:1} code=${@: -1}
+export HOME=%s/$host SSH_CONNECTION='0 0 127.0.0.1 22'
+mkdir -p "$HOME" && cd && exec bash -c "${code/-lc/-c}"
+"""
+ENTRY = "log/000000000001"
+
+
+@pytest.fixture(autouse=True)
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    write(tmp_path / "bin/ssh", SSH % tmp_path).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+    (tmp_path / "laptop/reef").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "laptop/reef")
+    yield tmp_path
+    assert not (tmp_path / "has-run-here").exists()
+
+
+def write(path: Path, text: str = "") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def new_run(path: str = ".atoll/runs/reef", store: str = "", **places: str) -> RunFolder:
+    folder = RunFolder(Path(path))
+    folder.admit("reef", [] if store else [Address("127.0.0.1", 1)], False, store)
+    write(folder.places, json.dumps([*places.items()]))
+    return folder
+
+
+def prepared(name: str, on: str, run: RunFolder, **table: Any) -> Engine:
+    files = {"run.invite": run.invite.read_text(), "keys/secret": run.secret.read_text()}
+    site = SiteTable(name, on, **table)
+    engine = engine_at(on, "reef", run)
+    engine.prepare(Part("reef", site, run_id=run.run_id, atoll=("true",), files=files), None)
+    return engine
+
+
+def edit_syncer(home: Path, table: dict[str, str] | None = None, **fields: object) -> None:
+    file = home / ".atoll/reef/syncer/part.json"
+    part = json.loads(file.read_text()) | fields
+    part["table"] |= table or {}
+    file.write_text(json.dumps(part))
+
+
+# Stores and folders.
+
+
+def test_project_that_has_the_runs_name_is_not_taken_for_its_store(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    project = {write(Path(name)) for name in ("train.py", ".git/HEAD", "log/000000000001")}
+    up = ("up", "--at", "..", "--setup", "false", "--site", "here", "--", "python", "train.py")
+    assert command(*up) == command("init", "runs/reef", "--at", "..") == 2
+    assert capsys.readouterr().err.count("isn't empty") == 2
+    assert files_in(Path()) == project and not Path(".atoll").exists()
+
+
+def test_failed_start_leaves_the_rest_of_the_store_alone(root: Path) -> None:
+    others = {write(root / "shared" / name) for name in ("notes", "reef-2/log/000000000001")}
+    up = ("up", "--at", root / "shared", "--setup", "false", "--site", "here")
+    assert command(*up, "--", "python", "train.py") == 2
+    assert files_in(root) == {*others, root / "bin/ssh"} and not (root / "shared/reef").exists()
+
+
+def test_down_leaves_what_has_appeared_in_the_runs_folders(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("STATUS_S", "LETTER_S", "ENTRY_S"):  # no syncer will answer
+        monkeypatch.setattr(f"atoll.common.watcher.{name}", 0.05)
+    assert command("init", "reef", "--at", root / "shared") == command("invite", "reef", "a") == 0
+    write(root / "shared/reef" / ENTRY)
+    write(root / "shared/reef/checkpoints/best.pt")
+    Path("reef/logs/board").mkdir(parents=True)
+    planted = plant_strangers(root / "shared") | plant_strangers(root / "laptop")
+    Path("reef/tapes").mkdir()
+    Path("reef/tapes/syncer").symlink_to(write(root / "elsewhere/00000001.tape").parent)
+    Path("reef/logs/empty").mkdir()
+    assert command("down", "reef", "--discard") == 0
+    others = {"bin/ssh", "shared/reef/checkpoints/best.pt", "elsewhere/00000001.tape"}
+    assert files_in(root) == planted | {root / name for name in others}
+    assert Path("reef/logs/empty").exists()
+
+
+def test_bucket_is_only_taken_empty_and_keeps_what_is_not_the_runs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from obstore.store import MemoryStore
+
+    memory, place = MemoryStore(), "s3://bucket/reef"
+    monkeypatch.setattr("atoll.common.store.bucket._open", lambda *_: memory)
+    bucket = store_at(place)
+    reserve(bucket, "ours", place)
+    strangers = ["checkpoints/best.pt", "log/notes.txt"]
+    for name in (ENTRY, *strangers):
+        bucket.create(name, b"")
+    delete_run(place, "ours")
+    assert bucket.names("") == strangers
+    with pytest.raises(RunExists):
+        reserve(bucket, "next", place)
+
+
+def test_two_runs_never_share_a_folder_on_one_disk(root: Path) -> None:
+    logs = []
+    for host in "ab":
+        run = new_run(host)
+        engine = prepared("syncer", f"ssh://{host}", run, folder=str(root / "nfs"))
+        home = (root / host / ".atoll/reef/syncer").resolve()
+        logs.append(write(home / syncers_store("reef", run.run_id) / ENTRY))
+    assert not remove_part(engine, "syncer")
+    assert [log.exists() for log in logs] == [True, False]
+
+
+def test_part_of_another_run_with_the_same_name_is_left_alone(root: Path) -> None:
+    ours = new_run(box="ssh://box")
+    prepared("box", "ssh://box", new_run(str(root / "colleague")))
+    theirs = files_in(root / "box")
+    with pytest.raises(EngineError, match="another run"):
+        prepared("box", "ssh://box", ours)
+    assert command("down", "reef", "--discard") == 0
+    assert files_in(root / "box") == theirs
+
+
+def test_log_on_a_volume_is_found_after_the_home_folder_is_lost(root: Path) -> None:
+    run = new_run(syncer="ssh://box")
+    engine = prepared("syncer", "ssh://box", run, folder=str(root / "volume"))
+    log = write(root / "box/.atoll/reef/syncer" / syncers_store("reef", run.run_id) / ENTRY)
+    run.has_run.touch()
+    shutil.rmtree(root / "box")
+    assert "syncer" in engine.states() and not has_lost_log(engine, has_syncer_part=True)
+    log.unlink()
+    assert has_lost_log(engine, has_syncer_part=True)
+
+
+# Machines that lie.
+
+
+def test_site_cannot_make_down_write_outside_the_output_folder(root: Path) -> None:
+    prepared("box", "ssh://box", new_run(box="ssh://box"))
+    keys = write(root / "laptop/.ssh/authorized_keys", "the user's")
+    write(root / "box/.atoll/reef/box/stamp", f"x||\n{keys.parent}|x\0{keys.parent}\0\0\0")
+    write(Path(f"{root}/box/.atoll/reef/{keys.parent}/work/authorized_keys"), "the site's")
+    write(root / "box/.atoll/reef/box/work/result")
+    assert command("down", "reef") == 0
+    assert keys.read_text() == "the user's"
+    assert files_in(Path()) == {Path("reef-output/atoll.json"), Path("reef-output/box/result")}
+
+
+def test_syncer_cannot_have_its_setup_run_here(root: Path) -> None:
+    run = new_run(str(root / "first-laptop"))
+    prepared("syncer", "ssh://box", run)
+    write(root / "box/.atoll/reef/syncer" / syncers_store("reef", run.run_id) / ENTRY)
+    setup = f"touch {root}/has-run-here; false"
+    edit_syncer(root / "box", {"on": "here", "setup": setup})
+    assert command("down", "reef", "--site", "ssh://box") == 1
+
+
+def test_places_and_store_that_a_syncer_names_are_only_used_if_the_user_repeats_them(
+    root: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = new_run(str(root / "first-laptop"), store=str(root / "shared/reef"))
+    prepared("syncer", "ssh://box", run)
+    edit_syncer(root / "box", places=["ssh://other"])
+    down = ("down", "reef", "--discard", "--site", "ssh://box")
+    assert command(*down) == 2
+    assert not (root / "other").exists() and (root / "shared/reef/run-id").exists()
+    options = capsys.readouterr().err.rpartition(": ")[2].split()
+    assert options == ["--site", "ssh://other", "--at", str(root / "shared")]
+    assert command(*down, *options) == 0
+    assert not (root / "shared/reef").exists() and not (root / "box/.atoll").exists()
+
+
+@pytest.mark.parametrize("fields", [{"places": ["ssh://other"]}, {"table": {"name": "../x"}}])
+def test_what_up_has_recorded_counts_whatever_the_machines_say(
+    root: Path, fields: dict[str, Any]
+) -> None:
+    run = new_run(syncer="ssh://a", b="ssh://b")
+    for name, on in (("syncer", "ssh://a"), ("b", "ssh://b"), ("syncer", "ssh://b")):
+        prepared(name, on, run)
+    edit_syncer(root / "a", **fields)
+    edit_syncer(root / "b", {"setup": f"touch {root}/has-run-here"})
+    assert command("down", "reef", "--discard") == ("table" in fields)
+    assert not (root / "other").exists() and not (root / "b/.atoll/reef/b").exists()
+
+
+# Mistakes on the command line.
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("--site me@box-a -- python train.py", "write ssh://me@box-a"),
+        ("--site here python train.py --lr 1", "put -- before the command"),
+    ],
+)
+def test_common_typos_name_their_fix(
+    words: str, advice: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert command("up", *words.split()) == 2
+    assert advice in " ".join(capsys.readouterr().err.replace("│", "").split())

@@ -1,0 +1,332 @@
+"""The sites share out the batches of any loader. The leases are the syncer's own."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import chain, count, islice
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import atoll
+from atoll.core.job import NO_SLICE, BatchSlice, Job, RunRules, Stretch, assign
+from atoll.core.messages import Granted, RunProgress
+from atoll.core.plans import Plan
+from atoll.core.settings import ProtocolSettings
+from atoll.core.workload.leases import LeaseBook
+from atoll.core.workload.order import EpochOrder
+from atoll.learner.data import DataGroup, SharedRows
+from atoll.learner.dataloader import draws
+from atoll.learner.dataloader.dealing import Dealer
+from atoll.learner.driver import Channel
+from atoll.learner.run_terms import RunTerms
+from atoll.learner.unedited.guess.loop import training_draws
+from learner.dataloader.loaders import KINDS, ROWS, loader_of, seeded
+
+Make = Callable[[int], DataLoader[Any]]
+
+
+@pytest.fixture(autouse=True)
+def _as_under_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(draws, "dealers", [])
+    monkeypatch.setattr(draws, "_watchers", [])
+    draws.watch(lambda: True)
+    new_process()
+
+
+def new_process() -> None:
+    draws.dealers.clear()
+    draws._draws.clear()
+
+
+@dataclass
+class Process:
+    """Has what a dealer needs of a learner."""
+
+    heard: RunProgress
+    data_seed: int
+    data_group: DataGroup = DataGroup()  # noqa: RUF009
+    exchange: Callable[[Any], list[Any]] = lambda own: [own]
+    progress: float = 0.0
+    run_seed, terms = 7, RunTerms(ProtocolSettings(M=2), has_length=False)
+
+    def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
+        orders = EpochOrder(num_rows, 0), EpochOrder(num_rows, 1)
+        rows = SharedRows(Channel(progress=self.heard), *orders)
+        if self.heard.lease_items:
+            rows.reserve(reserve)
+        return rows
+
+    def dealer(self, job: Job, rules: RunRules = RunRules(2)) -> Dealer:  # noqa: B008
+        return Dealer(self, job, assign(job, rules))  # type: ignore[arg-type]
+
+
+def job_of(loader: DataLoader[Any], **facts: Any) -> Job:
+    return Job(atoll.data_of(loader), epochs=2, **facts)
+
+
+@contextmanager
+def own_order(loader: DataLoader[Any], seed: int) -> Iterator[None]:
+    """As at a site without leases."""
+    dealer = Process(RunProgress(), seed).dealer(Job())
+    dealer.share(loader)
+    yield
+    dealer.remove()
+
+
+def epochs_of(loader: DataLoader[Any]) -> Iterator[list[int]]:
+    return chain.from_iterable(loader for _ in count())
+
+
+def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int) -> Counter[int]:
+    """What sites read of the leases on two passes. A site has a loader for each process."""
+    book, dice = LeaseBook(len(ROWS), size), random.Random(0)
+    jobs = [job_of(loaders[0], replicas=len(loaders)) for loaders in sites]
+    spans = [book.span_for(Plan.of(job)) for job in jobs]
+    while book.turn < 2 or book.returned:
+        (site,) = dice.choices(range(len(sites)), speeds)
+        lease = book.grant(site, spans[site], spans[site] == min(spans))
+        book.saved(lease.number, site, lease.blocks)
+    read = Counter[int]()
+    for site, loaders in enumerate(sites):
+        leases = [lease for lease in book.to_read(site) if lease.first_row < 2 * len(ROWS)]
+        leases.append(Granted(book.next_number, 2 * len(ROWS), size))  # where we stop
+        for loader in loaders:
+            torch.manual_seed(site)
+            process = Process(RunProgress(lease_items=size, leases=tuple(leases)), site)
+            dealer = process.dealer(jobs[site])
+            dealer.share(loader)
+            for batch in epochs_of(loader):
+                if dealer.turn == 2:
+                    break
+                read.update(batch)
+    return read
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+def test_sites_of_any_speed_and_seed_read_each_row_once_in_a_pass(make: Make) -> None:
+    sites = [[make(seed)] for seed in range(4)]
+    assert two_passes(*sites, speeds=(4, 2, 1, 1), size=16) == Counter(ROWS * 2)
+
+
+@pytest.mark.parametrize(
+    ("size", "batch_size", "num_processes"), [(4, 8, 1), (20, 16, 1), (8, 3, 1), (4, 2, 8)]
+)
+def test_sites_may_have_other_batches_and_other_processes(
+    size: int, batch_size: int, num_processes: int
+) -> None:
+    samplers = [DistributedSampler[int](ROWS, num_processes, rank) for rank in range(num_processes)]
+    large = [loader_of(batch_size=batch_size, sampler=sampler) for sampler in samplers]
+    read = two_passes([loader_of(batch_size=2, shuffle=True)], large, speeds=(2, 1), size=size)
+    assert not Counter(ROWS * 2) - read
+    assert read.total() < 2 * (len(ROWS) + num_processes), "the sampler pads its last batch"
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+def test_sites_without_leases_read_all_rows_in_orders_of_their_own(make: Make) -> None:
+    orders = []
+    for seat in range(2):
+        loader = make(0)
+        Process(RunProgress(seat=seat), seat).dealer(job_of(loader)).share(loader)
+        orders.append([row for batch in islice(epochs_of(loader), len(loader)) for row in batch])
+    assert sum(one == other for one, other in zip(*orders, strict=False)) < 20
+    assert all(len(set(order)) > 0.7 * len(ROWS) for order in orders)
+
+
+def test_workers_only_prefetch_two_steps_of_leased_batches() -> None:
+    loader = loader_of(batch_size=4, num_workers=1, prefetch_factor=256)
+    dealer = Process(RunProgress(lease_items=16), 0).dealer(Job(job_of(loader_of()).data, 8, 10))
+    dealer.share(loader)
+    assert loader.prefetch_factor == 8
+    dealer.remove()
+    assert loader.prefetch_factor == 256
+
+
+def test_script_keeps_its_random_numbers_and_gets_its_loader_back() -> None:
+    loader = loader_of(batch_size=4)
+    dealer = Process(RunProgress(seat=1), 1).dealer(job_of(loader))
+    dealer.share(loader)
+    epoch, before = iter(loader), (random.getstate(), torch.get_rng_state().tolist())
+    assert next(epoch) != ROWS[:4] and len(loader) == 101
+    assert before == (random.getstate(), torch.get_rng_state().tolist())
+    dealer.remove()
+    assert next(iter(loader)) == ROWS[:4]
+
+
+@pytest.mark.parametrize(
+    ("make", "are_apart"),
+    [
+        (lambda rank: loader_of(batch_size=4, sampler=DistributedSampler(ROWS, 2, rank)), True),
+        (lambda rank: loader_of(batch_size=4, shuffle=True, generator=seeded(rank)), True),
+        (lambda _: loader_of(batch_size=4, shuffle=True, generator=seeded(0)), False),
+    ],
+    ids=["parts", "a seed for each", "the same rows, as with tensor parallelism"],
+)
+def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart: bool) -> None:
+    said: dict[int, Any] = {}
+    for _ in range(2):  # the second time, each hears what the other has said
+        firsts = []
+        for rank in range(2):
+
+            def exchange(own: Any, rank: int = rank) -> list[Any]:
+                said[rank] = own
+                return list(said.values())
+
+            loader = make(rank)
+            process = Process(RunProgress(), 0, DataGroup(rank, 2), exchange)
+            process.dealer(job_of(loader, replicas=2)).share(loader)
+            firsts.append(next(iter(loader)))
+    assert (firsts[0] != firsts[1]) == are_apart
+
+
+@pytest.mark.parametrize(
+    ("share", "heard", "lengths"),
+    [
+        (0.25, {}, [26, 26, 101]),
+        (1.0, {}, [101, 101, 101]),
+        (0.0, {}, [101, 101, 101]),
+        (0.25, {"adds_up": True}, [101, 101, 101]),
+    ],
+    ids=["one of four sites", "alone", "without a syncer", "its own data"],
+)
+def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
+    share: float, heard: dict[str, Any], lengths: list[int]
+) -> None:
+    loader, found = loader_of(batch_size=4), []
+    process = Process(RunProgress(lease_items=16, **heard), 0)
+    process.heard = process.heard._replace(leases=(Granted(1, 0, 16),))
+    dealer = process.dealer(replace(job_of(loader, accumulation=4), epochs=3))
+    dealer.share(loader)
+    for _ in range(3):
+        ends = []
+        for number, _ in enumerate(loader, 1):
+            dealer.epochs.begin_batch()
+            ends.append(dealer.epochs.is_last_batch)
+            if number % 2 == 0 or number == len(loader):
+                process.progress += share and 1 / (3 * 51 * share) - 1e-9
+                dealer.stepped()
+        found.append(len(ends))
+        assert ends == [False] * (len(ends) - 1) + [len(ends) < len(loader)]
+    assert found == pytest.approx(lengths, abs=2) and found[0] % 2 == (found[0] == len(loader))
+
+
+# ---------------------------------------------------------------- unedited loops
+
+
+def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
+    """As after the step at which it joins, and the whole one that follows."""
+    found = training_draws()
+    loader = None if found is None else found.loader
+    job = Job(ends_itself=True) if loader is None else job_of(loader, ends_itself=True)
+    stretches = (Stretch(0, job.global_batch_size, part),) if part.size < 1 else ()
+    dealer = Process(RunProgress(part=part, seat=seat, stretches=stretches), seat).dealer(job)
+    dealer.follow([model], loader)
+    for _ in range(2):
+        dealer.slicer.stepped()
+        dealer.stepped()
+    return dealer
+
+
+@pytest.mark.parametrize("num_workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_restarted_loop_trains_what_its_seat_still_owes(num_workers: int) -> None:
+    """The second seat has no slice of batches 30 to 39. Its loop is killed after 20 steps."""
+    half = BatchSlice(0.5, 1)
+    stretches = (Stretch(0, 8, half), Stretch(240, 8, NO_SLICE), Stretch(320, 8, half))
+
+    def train(heard: RunProgress, num_steps: int) -> tuple[list[int], int]:
+        new_process()
+        loader = loader_of(batch_size=8, shuffle=True, num_workers=num_workers)
+        dealer = Process(heard, heard.seat).dealer(job_of(loader, ends_itself=True))
+        dealer.share(loader)
+        rows = []
+        for batch in islice(loader, num_steps):
+            rows += batch
+            dealer.slicer.stepped()
+        assert dealer.slicer.progress is not None
+        return rows, dealer.slicer.progress.position
+
+    order, _ = train(RunProgress(stretches=(Stretch(0, 8, BatchSlice()),)), 50)
+    before, position = train(RunProgress(seat=1, stretches=stretches), 20)
+    assert position == 20 * 8, "prefetched batches don't count"
+    after, _ = train(RunProgress(seat=1, stretches=stretches, position=position), 20)
+    owed = [half.of(order[8 * n : 8 * n + 8], 2) for n in (*range(30), *range(40, 50))]
+    assert before + after == [row for batch in owed for row in batch]
+
+
+@pytest.mark.parametrize("kind", ["a shuffle", "a generator", "endless"])
+def test_slices_add_up_to_each_row_once_in_every_later_epoch(kind: str) -> None:
+    epochs = []
+    for seed, part in enumerate((BatchSlice(0, 0.5), BatchSlice(0.5, 1))):
+        torch.manual_seed(seed)
+        new_process()
+        loader = KINDS[kind](seed)
+        first_epoch = iter(loader)
+        next(first_epoch)
+        followed(nn.Linear(1, 1), part)
+        assert len(list(first_epoch)) == 100
+        epochs.append(list(loader))
+    assert [len(batch) for batch in epochs[0]] == [2] * 101
+    counts = Counter(row for epoch in epochs for batch in epoch for row in batch)
+    assert counts.keys() == {*ROWS} and counts.total() == len(ROWS) + 2, "the short batch overlaps"
+
+
+def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
+    model, training = nn.Linear(1, 1), loader_of(batch_size=8, shuffle=True)
+    held_out = loader_of(rows=range(1, 67), batch_size=8)
+    list(held_out)
+    epoch = iter(training)
+    next(epoch)
+    dealer = followed(model, BatchSlice(0, 0.5))
+    assert len(next(iter(loader_of(batch_size=8)))) == 4, "a new loader for each epoch"
+    assert len(next(iter(training))) == 4 and len(next(iter(held_out))) == 8
+    with torch.no_grad():
+        assert len(next(iter(training))) == 8
+    shard = iter(loader_of(rows=range(500, 600), batch_size=8))
+    next(shard)
+    dealer.stepped()
+    assert len(next(shard)) == 4, "a new data set, from the step after its first"
+    model.eval()
+    assert len(next(iter(training))) == 8
+
+
+def test_loop_with_two_loaders_has_no_training_loader_but_orders_of_its_own() -> None:
+    next(iter(loader_of(batch_size=8)))  # a fixed batch for pictures, say
+    assert training_draws() is None
+    later = []
+    for seat in range(2):
+        new_process()
+        loaders = (loader_of(batch_size=8, shuffle=True, generator=seeded(0)) for _ in range(2))
+        both = zip(*loaders, strict=True)
+        next(both)
+        assert training_draws() is None
+        followed(nn.Linear(1, 1), BatchSlice(), seat)
+        later += next(both)
+    assert len({tuple(batch) for batch in later}) == 4
+
+
+def test_user_can_name_the_training_loader_by_its_size() -> None:
+    both = zip(loader_of(batch_size=8), loader_of(rows=range(30), batch_size=8), strict=False)
+    next(both)
+    named = training_draws(num_rows=30)
+    assert named is not None and len(cast(Sized, named.loader.dataset)) == 30
+    with pytest.raises(LookupError, match="have 403 and 30 rows"):
+        training_draws(num_rows=31)
+
+
+def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() -> None:
+    """ultralytics starts the workers of its validation loader before it trains."""
+    epoch = iter(loader_of(batch_size=8))
+    next(epoch)
+    idle: Any = SimpleNamespace(num_workers=2, prefetch_factor=2)
+    prefetching = iter(draws.Draws(idle, [[0]] * 9))
+    list(islice(prefetching, 4))
+    found = training_draws()
+    assert found is not None and found.loader is not idle

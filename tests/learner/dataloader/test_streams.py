@@ -1,0 +1,97 @@
+"""Which rows of a stream a site reads: at first, after a restart, and beside an added site."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+import pytest
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from atoll.core.messages import RunProgress
+from atoll.learner.dataloader.streams import MOST_SKIPPED, StreamSeat, divide_stream
+
+
+class Numbers(IterableDataset[int]):
+    first, stop = 0, 12
+
+    def __iter__(self) -> Iterator[int]:
+        worker = get_worker_info()
+        numbers = range(self.first, self.stop)
+        return iter(numbers[worker.id :: worker.num_workers] if worker else numbers)
+
+
+def seated(
+    number: int, num_seats: int, start: int = 0, added_at: tuple[int, ...] = (), **options: Any
+) -> tuple[StreamSeat, DataLoader[Any]]:
+    seat = StreamSeat(RunProgress(seat=number, added_at=added_at), num_seats, start, margin=0)
+    loader = DataLoader(options.pop("stream", None) or Numbers(), None, **options)
+    divide_stream(loader, StreamSeat(RunProgress(), 2, 0, 0), life=1)  # an earlier training
+    divide_stream(loader, seat, life=2)
+    return seat, loader
+
+
+def endless() -> Numbers:
+    stream = Numbers()
+    stream.stop = 10**9
+    return stream
+
+
+def test_sites_begin_with_different_rows_of_a_stream_and_lose_none() -> None:
+    loaders = [seated(number, 3)[1] for number in range(3)]
+    orders = [list(loader) for loader in loaders]
+    assert sorted(row for order in orders for row in order[:4]) == list(range(12))
+    assert all(sorted(order) == list(range(12)) for order in orders)
+    in_worker = pickle.loads(pickle.dumps(loaders[2].dataset))
+    in_worker.first = 9
+    assert list(in_worker) == [11, 9, 10]
+
+
+@pytest.mark.parametrize("num_read", [2, 6, 9])
+def test_restarted_site_goes_on_where_its_seat_was(num_read: int) -> None:
+    seat, loader = seated(1, 2)
+    before = list(islice(loader, num_read))
+    seat, loader = seated(1, 2, start=seat.row)
+    assert [*before, *islice(loader, 12 - num_read)] == [1, 3, 5, 7, 9, 11, 0, 2, 4, 6, 8, 10]
+    seat.stepped(RunProgress())
+    assert len(list(loader)) == 12, "a later epoch skips nothing"
+
+
+def test_added_site_gets_rows_that_no_other_reads() -> None:
+    (fast, fast_loader), (slow, slow_loader) = (seated(n, 2, stream=endless()) for n in range(2))
+    epochs = [iter(fast_loader), iter(slow_loader)]
+    rows = [*islice(epochs[0], 20), *islice(epochs[1], 5)]
+    for seat in (fast, slow):
+        seat.stepped(RunProgress(stream_row=seat.row, added_at=(fast.row,)))
+    epochs.append(iter(seated(2, 2, fast.row, (fast.row,), stream=endless())[1]))
+    rows += [row for epoch in epochs for row in islice(epoch, 40)]
+    assert sorted(rows)[:100] == list(range(100)) and len(set(rows)) == len(rows)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+def test_workers_say_how_far_they_have_read() -> None:
+    options: dict[str, Any] = {
+        "stream": endless(),
+        "num_workers": 2,
+        "multiprocessing_context": "fork",
+    }
+    seat, loader = seated(0, 2, **options)
+    before = list(islice(loader, 50))
+    assert 100 <= seat.row <= 112
+    assert max(before) < min(islice(seated(0, 2, seat.row, **options)[1], 50)) <= 112
+
+
+def test_stream_is_shuffled_anew_if_skipping_would_take_long(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class Shuffling(Numbers):
+        def set_epoch(self, epoch: int) -> None:
+            self.first, self.stop = epoch, epoch + 12
+
+    seat, loader = seated(0, 2, MOST_SKIPPED + 2, stream=Shuffling())
+    loader.dataset.set_epoch(1)  # type: ignore[attr-defined]
+    assert next(iter(loader)) == 2001 and seat.row > MOST_SKIPPED
+    assert "has read 1000002 rows" in caplog.text

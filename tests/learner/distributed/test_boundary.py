@@ -1,0 +1,224 @@
+"""Cuts and installs in one process, with its real threads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from atoll.learner.distributed import setup
+from atoll.learner.distributed.operations import CutJob, InstallJob, Job, Jobs
+from atoll.learner.distributed.ranks import Alone
+from atoll.learner.distributed.weights import Weights
+from atoll.learner.driver import Channel
+from atoll.learner.errors import DriverDiedError, JoinError
+from atoll.tensors import Layout
+from atoll.tensors.describe import tensors_of
+from atoll.tensors.flat import gather
+from atoll.tensors.published import TileUpdate, Update, Version
+from atoll.tensors.tile_files import TileFile, packed
+from tiled import values_in
+
+LIMIT_S = 60.0
+
+
+def mixed(device: str = "cpu") -> dict[str, Tensor]:
+    return {
+        "large": torch.zeros(40, 30, dtype=torch.bfloat16, device=device),
+        "kernel": torch.zeros(8, 9, 3, 3, device=device).to(memory_format=torch.channels_last),
+        "bias": torch.zeros(7, device=device),
+    }
+
+
+@contextmanager
+def started(
+    tensors: Mapping[str, Tensor] | nn.Module, folder: Path | None = None, run_id: str = "run"
+) -> Iterator[Jobs]:
+    if isinstance(tensors, nn.Module):
+        layout, tensors = Layout.from_module(tensors, 1), tensors_of(tensors)
+    else:
+        layout = replace(Layout.from_tensors(tensors, 1), tile_numel=256)
+    jobs = setup.jobs_for(Alone(), layout, Weights(tensors), Channel(), run_id, folder)
+    jobs.start()
+    try:
+        yield jobs
+    finally:
+        jobs.stop(LIMIT_S)
+
+
+def install(jobs: Jobs, values: Tensor, rule: str = "set", version: int = 1) -> InstallJob:
+    files = [TileFile.of("fp32", packed(tile, values)) for tile in jobs.model.layout.tiles[0]]
+    return InstallJob(0, rule, Update(version, f"digest {version}", [*map(TileUpdate, files)]))
+
+
+def at_one_boundary(jobs: Jobs, *ordered: Job) -> None:
+    for job in ordered:
+        jobs.order(job)
+    until_s = time.monotonic() + LIMIT_S
+    while len(jobs.ready) < len(ordered):
+        assert time.monotonic() < until_s
+        time.sleep(0.001)
+    jobs.carry_out(len(ordered))
+
+
+def sent(jobs: Jobs, cut: CutJob) -> Tensor:
+    return values_in(jobs.model.layout.tiles[0], [e.body for e in cut.files.result(LIMIT_S)])
+
+
+def holding(jobs: Jobs) -> Tensor:
+    return gather(jobs.model.layout, 0, jobs.model.tensors).cpu()
+
+
+def cut_and_keep(tensors: dict[str, Tensor]) -> None:
+    """With small whole numbers, which every dtype holds exactly."""
+    pointers = [each.data_ptr() for each in tensors.values()]
+    with started(tensors) as jobs:
+        first = torch.randint(9, (jobs.model.layout.numel,)).float()
+        at_one_boundary(jobs, install(jobs, first))
+        assert torch.equal(holding(jobs), first)
+        torch._foreach_add_(list(tensors.values()), 2)
+        at_one_boundary(jobs, cut := CutJob(0, codec="fp32"))
+        torch._foreach_add_(list(tensors.values()), 3)
+        assert sent(jobs, cut).unique().tolist() == [2], "later steps don't change a cut"
+        at_one_boundary(jobs, replace(install(jobs, first + 10, "keep"), accepted=cut, scale=1.0))
+        assert torch.equal(holding(jobs), first + 13)
+        jobs.settle()
+        with jobs.model.showing(jobs.shard):
+            assert torch.equal(holding(jobs), first + 10)
+        assert torch.equal(holding(jobs), first + 13)
+    assert pointers == [each.data_ptr() for each in tensors.values()]
+
+
+def test_keep_works_in_place_in_any_dtype_and_memory_format() -> None:
+    cut_and_keep(mixed())
+
+
+def test_cut_at_an_install_has_no_work_and_the_buffers_from_before_it() -> None:
+    model = nn.BatchNorm1d(4)
+    model.register_buffer("scalar", torch.tensor(0.5))
+    with started(model) as jobs:
+        at_one_boundary(
+            jobs, cut := CutJob(0, codec="fp32"), install(jobs, torch.full((17,), 0.25))
+        )
+        found = [each.unique().tolist() for each in sent(jobs, cut).split((8, 4, 4, 1))]
+        assert found == [[0.0], [0.0], [1.0], [0.5]]
+        assert holding(jobs).unique().tolist() == [0.25]
+
+
+def test_cut_before_a_prepared_install_builds_on_the_installed_version() -> None:
+    with started(mixed()) as jobs:
+        ones = torch.ones(jobs.model.layout.numel)
+        at_one_boundary(jobs, install(jobs, ones))
+        jobs.order(cut := CutJob(0, codec="fp32"))
+        jobs.order(install(jobs, 5 * ones, "keep"))
+        while len(jobs.ready) < 2:
+            time.sleep(0.001)
+        jobs.carry_out(1)
+        assert not sent(jobs, cut).any()
+
+
+def test_more_jobs_than_rooms_take_turns() -> None:
+    with started(mixed()) as jobs:
+        cuts = [CutJob(0) for _ in range(3 * jobs.model.num_buffers)]
+        for cut in cuts:
+            jobs.order(cut)
+        while not jobs.is_idle:
+            assert len(jobs.ready) <= jobs.model.num_buffers
+            jobs.carry_out(len(jobs.ready))
+            time.sleep(0.001)
+        assert not any(sent(jobs, cut).any() for cut in cuts)
+
+
+def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
+    layout = Layout.from_tensors(tensors, 8)
+    monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)
+    with pytest.raises(JoinError, match=r"needs 2\.6 GB for the process there.*1\.0 GB are free"):
+        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
+
+    def full(*_: object, **__: object) -> None:
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**10)
+    monkeypatch.setattr(torch, "zeros", full)
+    with pytest.raises(JoinError, match=r"too full: Atoll needs 2 buffers of 0\.12 GB"):
+        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
+
+
+def test_copy_that_would_crowd_the_disk_is_not_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tensors = {"w": torch.zeros(1024)}
+    for free_bytes, is_kept in ((3 * 4096, False), (4 * 4096, True)):
+        caplog.clear()
+        monkeypatch.setattr(setup, "free_disk_bytes", lambda _, free=free_bytes: free)
+        with started(tensors, tmp_path / "copy") as jobs:
+            at_one_boundary(jobs, install(jobs, torch.ones(1024)))
+        assert (tmp_path / "copy").exists() == is_kept != bool(caplog.records)
+    monkeypatch.setattr(setup, "free_disk_bytes", lambda _: 0)
+    with started(tensors, tmp_path / "copy") as jobs:
+        assert setup.saved_versions(Alone(), jobs), "a copy that is there already is used"
+
+
+def test_own_values_survive_a_save_inside_an_evaluation() -> None:
+    tensors = {"w": torch.zeros(1024)}
+    with started(tensors) as jobs:
+        at_one_boundary(jobs, install(jobs, torch.ones(1024)))
+        jobs.settle()
+        tensors["w"] += 1
+        with jobs.model.showing(jobs.shard):
+            with jobs.model.showing(jobs.shard):
+                pass
+            assert (tensors["w"] == 1).all()
+        assert (tensors["w"] == 2).all()
+
+
+def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None:
+    tensors = {"w": torch.full((1024,), 2.0)}
+    with started(tensors) as jobs, ExitStack() as first:
+        with torch.inference_mode():
+            first.enter_context(jobs.model.showing(jobs.shard))
+        tensors["w"].fill_(7)  # a Trainer loads its best checkpoint
+        with jobs.model.showing(jobs.shard):
+            first.close()
+            jobs.model.release()
+            assert (tensors["w"] == 2).all(), "its own work is what it sends when it leaves"
+        assert (tensors["w"] == 7).all()
+
+
+@pytest.mark.parametrize(
+    "harm", ["", "a bit", "its version", "cut off", "other run", "other model"]
+)
+def test_saved_shard_is_only_used_if_it_is_sound(
+    harm: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "atoll")
+    with started(mixed(), tmp_path) as jobs:
+        values = torch.randint(9, (jobs.model.layout.numel,)).float()
+        at_one_boundary(jobs, install(jobs, values, version=7))
+    (path,) = tmp_path.iterdir()
+    body = path.read_bytes()
+    harmed = {"a bit": body[:-1] + b"\1", "its version": body.replace(b"[7,", b"[8,")}
+    path.write_bytes(body[:-99] if harm == "cut off" else harmed.get(harm, body))
+    tensors = mixed() | ({"bias": torch.zeros(8)} if harm == "other model" else {})
+    with started(tensors, tmp_path, harm if harm == "other run" else "run") as jobs:
+        found = setup.saved_versions(Alone(), jobs)
+        assert found == ({} if harm else {0: Version(7, "digest 7")})
+        assert ("downloading fragment 0 instead" in caplog.text) == bool(harm)
+        with jobs.model.showing(jobs.shard):
+            assert harm or torch.equal(holding(jobs), values)
+
+
+def test_dead_driver_raises_its_cause() -> None:
+    channel = Channel()
+    channel.check()
+    channel.die(RuntimeError("the dog ate it"))
+    with pytest.raises(DriverDiedError, match="RuntimeError: the dog ate it") as caught:
+        channel.check()
+    assert isinstance(caught.value.__cause__, RuntimeError)
