@@ -21,7 +21,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.learner.state import LearnerState
-from atoll.core.method.roster import LIVE
+from atoll.core.states import LIVE
 from atoll.core.syncer.core import SyncerCore
 from atoll.demo.chaos.campaign import Campaign
 from atoll.demo.report import KILL, Fault, Report

@@ -24,7 +24,7 @@ from atoll.common.protocol.invite import Invite
 from atoll.common.store.log.chain import tile_digest, tile_name
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import FragmentNews, News, Standing
-from atoll.core.method.state import INITIAL
+from atoll.core.states import INITIAL
 from atoll.learner.run_terms import FirstContact
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.settings import Codec

@@ -24,6 +24,8 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any, Literal
 
+from atoll.core.method.unmerged import settled_step
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from atoll.core.effects import Effect, Merge
@@ -34,7 +36,6 @@ from atoll.core.method.weights import term_of
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.workload import progress
 from atoll.simulator.invariants import Violation
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
@@ -488,7 +489,7 @@ def _expect_last_work(world: World, storm: Storm) -> None:
     step_s = max(node.island.step_s for node in nodes)
     world.run_for(50.0 * storm.slower)  # the last evaluation or restart is over by then
     state = world.syncer.core.state
-    counted = [member for member in state.roster.live() if member.unmerged]
+    counted = [member for member in state.roster.live() if state.workload.life_of(member).unmerged]
     world.syncer.tell(StopAsked("enough"))
     world.run_until(lambda: not state.proposed, math.inf)  # until then, a crash would forget it
     has_fault = storm.dice.random() < 0.5
@@ -503,7 +504,7 @@ def _expect_last_work(world: World, storm: Storm) -> None:
         return
     for member in counted:
         node = world.learners[member.name]
-        settled = min(progress.settled_step(member, fragment) for fragment in state.fragments)
+        settled = min(settled_step(member, fragment) for fragment in state.fragments)
         if node.boast == 1 and settled < node.core.state.steps:
             raise Violation(
                 f"{node.name} took {node.core.state.steps} steps, {settled} are settled"
@@ -515,7 +516,7 @@ def _expect_shares(world: World) -> None:
     payload, state = world.payload, world.syncer.core.state
     if not isinstance(payload, OwnData) or not world.syncer.core.status()["by_shares"]:
         return
-    assert {*state.sites} <= {*payload.trusted}, "a guest has a share"
+    assert {*state.workload.sites} <= {*payload.trusted}, "a guest has a share"
     nodes = [world.learners[name] for name in payload.trusted]
     if all(node.boast == 1 and _keeps_up(node, world) for node in nodes):
         before, spent = dict(payload.counted), state.spent
@@ -568,7 +569,7 @@ def _expect_data(world: World) -> None:
     """No item may be lost, and every learner that trains must have a lease."""
     if not world.run.dataset_items:
         return
-    book = world.syncer.core.state.leases
+    book = world.syncer.core.state.workload.leases
     lost = world.data.lost_items(book)
     if lost:
         raise Violation(f"{len(lost)} items are lost, the first is {lost[0]}")

@@ -91,6 +91,43 @@ def test_packages_only_import_those_below_them() -> None:
     assert_none(listed(sources(), rule))
 
 
+def test_workload_only_imports_the_interface_of_the_method() -> None:
+    """The ranks keep the method from importing the workload."""
+    assert_none(listed(sources("core/workload"), lambda tree, _: rules.past_the_interface(tree)))
+
+
+def test_method_knows_nothing_about_jobs() -> None:
+    """It only passes on the messages that contain them."""
+    about_jobs = ("job", "plans", "placeholders", "quality", "received", "scaling")
+    prefixes = tuple(f"atoll.core.{module}." for module in about_jobs)
+    names = [
+        name for path in sources("core/method") for _, name in rules.imported_names(parse(path))
+    ]
+    assert [name for name in names if f"{name}.".startswith(prefixes)] == []
+
+
+def test_decisions_reach_the_workload_only_through_its_interface() -> None:
+    """`state.py` and the status also read the workload's state, but decide nothing."""
+    imported = rules.imported_names(parse(SOURCE / "core/syncer/core.py"))
+    names = [name for _, name in imported if name.startswith("atoll.core.workload")]
+    assert names == ["atoll.core.workload.workload.JobWorkload"]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from atoll.core.method.roster import Member",
+        "from atoll.core.method import timing",
+        "state.view.phase = ENDED",
+        "view.guests[name] = 0",
+        "member.step += 1",
+        "del state.view.roster.members[name]",
+    ],
+)
+def test_reaching_past_the_interface_is_found(code: str) -> None:
+    assert list(rules.past_the_interface(ast.parse(code)))
+
+
 def test_adapters_only_use_public_names() -> None:
     """So anybody can write one. ruff sees to it that they use no private attributes."""
     public = list(atoll._PUBLIC)

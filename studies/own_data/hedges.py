@@ -12,14 +12,16 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+from atoll.core.workload.state import WorkloadState
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 
-from atoll.core.method.roster import BUSY, LIVE
-from atoll.core.method.state import SyncerState, TrustedSite
 from atoll.core.settings import RunSettings
+from atoll.core.states import BUSY, LIVE
 from atoll.core.workload import shares
+from atoll.core.workload.state import TrustedSite
 from harness import parser_of, write_results
 from own_data.cases import Case
 from own_data.classes import DIES, NUM_SEEDS, Row, Split, together
@@ -39,8 +41,8 @@ def holding_the_model(kind: type[Classifier], num_classes: tuple[int, ...]) -> d
     task, row = kind(), Row(kind, num_classes, DIES)
     split, sharing = Split(kind.name, len(num_classes), False, "equal", num_classes), shares.sharing
 
-    def sharing_if_here(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
-        here = (*state.roster.names(LIVE), *state.roster.names(BUSY))
+    def sharing_if_here(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
+        here = (*state.view.roster.names(LIVE), *state.view.roster.names(BUSY))
         return {name: site for name, site in sharing(state, run).items() if name in here}
 
     def scores() -> list[int]:

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from atoll.cli.display import RunDisplay, show_report, view
 from atoll.cli.headline import data_seen
-from atoll.core.syncer.causes import MISSING, sentence
+from atoll.core.troubles import MISSING, sentence
 from atoll.demo.report import Fault, Report
 from atoll.launcher.progress import Progress
 

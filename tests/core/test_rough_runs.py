@@ -25,9 +25,9 @@ from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.state import LEAVING, OVER, TRAINING
-from atoll.core.method.state import SyncerState
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.state import SyncerState
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
@@ -136,7 +136,7 @@ class RoughWorld(World):
 
 
 def check_lives(state: SyncerState) -> None:
-    members, book = state.roster.members.values(), state.leases
+    members, book = state.roster.members.values(), state.workload.leases
     for member in members:
         assert member.incarnation <= state.incarnation and max(member.through) <= member.tokens
     assert max(fragment.merged_tokens for fragment in state.fragments) <= state.trained

@@ -12,9 +12,9 @@ from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.messages import News
 from atoll.core.method import ending
-from atoll.core.method.state import FINISHING, INITIAL, TRAINING
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
+from atoll.core.states import FINISHING, INITIAL, TRAINING
 from atoll.core.syncer.causes import causes_of
 from atoll.core.workload.verdict import ALL_TRAINED
 from atoll.simulator.jobs import PlayedJob, TrainingJob
@@ -78,7 +78,7 @@ def test_epoch_is_as_long_as_the_data_with_any_batch() -> None:
     for name, batch in (("small", 2), ("large", 8)):
         plan = Plan.of(Job(Data(batch, 2400 // batch, 2400, digest="reefs"), epochs=1))
         syncer.hello(name, name, plan=plan)
-        assert syncer.core.state.length.total(syncer.run) == 2400
+        assert syncer.core.state.workload.length.total(syncer.run) == 2400
     assert syncer.core.status()["budget_steps"] == 300
 
 
@@ -88,7 +88,7 @@ def test_run_that_has_counted_steps_goes_on_doing_so() -> None:
     syncer.hello("a", "old", plan=Plan.of(Job(steps=300)))
     syncer.crash()
     syncer.hello("a", "new", plan=Plan.of(Job(Data(8), steps=300)))
-    assert syncer.core.state.length.total(syncer.run) == 300
+    assert syncer.core.state.workload.length.total(syncer.run) == 300
 
 
 def test_rate_follows_what_all_sites_have_trained() -> None:
@@ -218,7 +218,10 @@ def test_last_work_of_a_site_that_is_killed_while_it_leaves_is_kept() -> None:
     pseudo_gradient = syncer.arrive("b", call=0)
     syncer.lose("b")
     syncer.wait(20.0)
-    assert syncer.fragment().has(pseudo_gradient.id) and not syncer.core.state.missing["b"].is_done
+    assert (
+        syncer.fragment().has(pseudo_gradient.id)
+        and not syncer.core.state.workload.missing["b"].is_done
+    )
 
 
 def test_no_alarm_follows_an_evaluation() -> None:
@@ -266,7 +269,7 @@ def test_only_the_last_lease_of_a_site_that_left_in_order_is_read_again() -> Non
     run["b"].leave()
     run.until(lambda: run["b"].over_code == "left")
     run.go(1.0)["b"].revive()
-    assert run.go(5.0)["b"].step and run.syncer.state.leases.repeats == 8
+    assert run.go(5.0)["b"].step and run.syncer.state.workload.leases.repeats == 8
 
 
 @pytest.mark.parametrize("rounds", [1, 3])

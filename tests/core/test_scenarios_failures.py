@@ -200,12 +200,12 @@ def test_leases_are_kept_while_the_syncer_is_down() -> None:
     run = sail([1.0, 1.0], run={"dataset_items": 100_000, "lease_items": 10})
     run.at_rest()
     run.go(10.0)
-    to_read = run.syncer.state.leases.to_read(1)
+    to_read = run.syncer.state.workload.leases.to_read(1)
     run.world.syncer.kill()
     run.go(10.0)
     run.world.syncer.start()
     run.go(10.0)
-    book = run.syncer.state.leases
+    book = run.syncer.state.workload.leases
     assert len(to_read) == 3 and book.returned == [], "no lease was taken away"
     assert to_read[-1].lease in [lease.number for lease in book.held_by(1)]
 

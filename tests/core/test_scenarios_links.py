@@ -16,7 +16,8 @@ from atoll.core.effects import Merge, Over
 from atoll.core.ids import USUAL
 from atoll.core.learner.core import LAST_VERSIONS_S, NO_FINAL_MODEL
 from atoll.core.reasons import ENDED
-from atoll.core.syncer.causes import UNSENT, causes_of
+from atoll.core.syncer.causes import causes_of
+from atoll.core.troubles import UNSENT
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes

@@ -14,7 +14,7 @@ import pytest
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradientId
-from atoll.core.method.state import INITIAL
+from atoll.core.states import INITIAL
 from atoll.core.syncer.status import doing
 from atoll.simulator.network import Link
 from pair import (

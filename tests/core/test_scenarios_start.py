@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from atoll.core.learner.state import TRAINING
-from atoll.core.method.state import INITIAL
+from atoll.core.states import INITIAL
 from atoll.simulator.network import Island
 from core.test_scenarios_links import NEAR, STEP_S, finish, link, start, sync_interval
 from pair import Run

@@ -6,8 +6,9 @@ import re
 
 import pytest
 
-from atoll.core.syncer.causes import MISSING, sentence
-from atoll.core.workload.length import NO_LENGTH, OTHER_DATA
+from atoll.core.troubles import MISSING, sentence
+from atoll.core.workload.joining import NO_LENGTH
+from atoll.core.workload.length import OTHER_DATA
 from atoll.launcher.advice import under_up
 from atoll.launcher.node.site_program import OVER_ALREADY
 from atoll.learner.run_terms import CHECK_SYNCER

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from atoll.core.method.state import FINISHING
 from atoll.core.reasons import ENDED
+from atoll.core.states import FINISHING
 from atoll.launcher import down
 
 

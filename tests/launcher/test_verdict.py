@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from atoll.common.observe.account import Account
-from atoll.core.syncer.causes import MISSING, sentence
+from atoll.core.troubles import MISSING, sentence
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import Best, Heard, NodeState
 from atoll.launcher.verdict import as_unknown, best_checkpoint, shown_time, with_mending

@@ -28,9 +28,9 @@ from atoll.common.protocol.invite import Invite, invite_to
 from atoll.common.protocol.passes import new_secret, presented
 from atoll.common.store.log.chain import place_of, tile_digest
 from atoll.core.messages import FragmentNews, News, RunProgress, Standing
-from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import INITIAL, TRAINING
 from atoll.tensors import Layout
 from atoll.tensors.flat import gather
 from atoll.tensors.settings import Codec

@@ -27,8 +27,8 @@ from atoll.common.links.packets import Counted
 from atoll.common.protocol.invite import write_invite
 from atoll.common.protocol.limits import MAX_FIGURES
 from atoll.core.messages import FragmentNews
-from atoll.core.method.state import TRAINING
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import TRAINING
 from atoll.learner.errors import DriverDiedError, JoinError, LearnerOverError, OptimizerError
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions

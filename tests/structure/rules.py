@@ -21,7 +21,7 @@ cli > demo
 > learner, syncer > syncer.merger
 > common > common.links > common.observe > common.store > common.protocol
 > tensors
-> core
+> core.syncer > core.learner, core.workload > core.method > core
 """
 """A package only imports packages that come after it. Those with a comma between them don't import
 each other. A subpackage that isn't listed belongs to its parent."""
@@ -110,6 +110,18 @@ def import_direction(tree: ast.AST, package: str, ranks: dict[str, int]) -> Iter
         if target not in ("", package) and ranks[target] >= ranks[package]:
             text = f"atoll.{package} must not import atoll.{target}: imports go down only"
             yield Complaint(line, text)
+
+
+def past_the_interface(tree: ast.AST) -> Iterator[Complaint]:
+    """The workload imports only the method's interface, and assigns nothing in its views."""
+    for line, name in imported_names(tree):
+        if name.startswith("atoll.core.method") and ".method.interface." not in name:
+            yield Complaint(line, f"the workload must not import {name}: use method/interface.py")
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            owner = ast.unparse(node.value)
+            if re.match(r"((self\.)?state\.)?view\b|(member|fragment)\b", owner):
+                yield Complaint(node.lineno, f"the workload must not change {owner}")
 
 
 def core_imports(tree: ast.AST) -> Iterator[Complaint]:

@@ -31,9 +31,9 @@ from atoll.common.protocol.passes import Pass, Role, Secret, issue
 from atoll.common.store.log.chain import Chain, tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import Fate, FragmentNews, News, Standing
-from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import TRAINING
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import PENDING_LAYOUT, ServiceSettings, SyncerSettings
 from atoll.tensors import Layout, TensorSpec, published

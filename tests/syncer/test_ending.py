@@ -17,9 +17,9 @@ from atoll.common.store.disk import Disk
 from atoll.common.store.log.entries import Stopped
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.core.job import Job
-from atoll.core.method.state import FINISHING, TRAINING
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
+from atoll.core.states import FINISHING, TRAINING
 from syncer.client import (
     ROOT,
     RUN,

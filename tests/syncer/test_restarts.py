@@ -16,7 +16,7 @@ from atoll.common.observe.tape.verify import verify
 from atoll.common.store import DiskFull
 from atoll.common.store.log import RunExists, RunNotFound, documents
 from atoll.core.messages import FragmentNews, News
-from atoll.core.method.state import TRAINING
+from atoll.core.states import TRAINING
 from atoll.syncer import SyncerError
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings, settings_from

@@ -95,9 +95,9 @@ def test_revoked_sites_are_no_longer_missing(tmp_path: Path) -> None:
             site.say(leaving="it crashed", is_done=False)
             site.close()
         state = service.driver.run.state
-        until(lambda: len(state.missing) == 3, "the missing sites")
+        until(lambda: len(state.workload.missing) == 3, "the missing sites")
         ask_to_revoke(operators_invite(port), "gpu-*")
-        until(lambda: [*state.missing] == ["cpu-1"], "that only one is missing")
+        until(lambda: [*state.workload.missing] == ["cpu-1"], "that only one is missing")
         client.leave()
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from atoll.core.method.state import TRAINING
+from atoll.core.states import TRAINING
 from syncer.client import Merger, begun, layout_of, serving, settings_of, thetas
 
 

@@ -38,8 +38,8 @@ from atoll.common.store.log.entries import LaidOut, NewVersion
 from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.core import effects as fx
 from atoll.core.messages import FragmentNews
-from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED
+from atoll.core.states import TRAINING
 from atoll.learner.run_terms import FirstContact
 from atoll.syncer import threads
 from atoll.syncer.model_files import SavedFiles, load_model_files

@@ -18,7 +18,7 @@ from atoll.cli.quantities import mega, short_duration
 from atoll.common.observe.account import account_in
 from atoll.common.observe.held_out import HELD_OUT
 from atoll.common.observe.status import is_at_rest
-from atoll.core.method.roster import AWAY, BUSY, LIVE
+from atoll.core.states import AWAY, BUSY, LIVE
 from atoll.demo.report import Fault, Report
 from atoll.launcher.progress import Progress
 

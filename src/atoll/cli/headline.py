@@ -14,7 +14,7 @@ from atoll.cli.quantities import mega, short_count, short_duration
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import Status, is_at_rest, outcome_in
 from atoll.common.store.places import address_of, is_bucket
-from atoll.core.syncer.causes import enumerated
+from atoll.core.wording import enumerated
 from atoll.core.workload.seats import ENOUGH
 from atoll.launcher.config.run_folder import RUNS
 from atoll.launcher.engines.calls import printable

@@ -13,10 +13,10 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
-from atoll.core.method.intervals import WITH_BITS, reason
+from atoll.core.method.intervals import WITH_BITS, reason, shown_links
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
-from atoll.core.syncer.causes import shown_links, shown_speed
+from atoll.core.wording import shown_speed
 from atoll.launcher.config.run_folder import file_of_run
 from atoll.launcher.config.sites import read_setup
 from atoll.simulator.prediction import HOUR_S, MEGABIT_BYTES, Prediction, predict, setup_from

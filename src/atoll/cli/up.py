@@ -25,8 +25,8 @@ from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.common.observe.status import is_at_rest, outcome_in
-from atoll.core.method.state import Outcome
 from atoll.core.settings import SettingsError
+from atoll.core.states import Outcome
 from atoll.core.workload.verdict import TO_CONTINUE
 from atoll.launcher.advice import REPEAT, under_up
 from atoll.launcher.config.run_folder import (

@@ -50,6 +50,10 @@ class Plan:
         return cls(job, Assignment(**plain["assignment"]), Remarks(**plain["remarks"]))
 
 
+NO_PLAN = Plan()
+"""Stands in for the plan of a site that has stated no job."""
+
+
 def difference(jobs: Mapping[str, Job]) -> str:
     """How some of these jobs differ, as in "the length is 3 epochs at a, but 2 epochs at b".
 

@@ -21,6 +21,9 @@ SUSPENDED = "suspended"
 STALLED, HUNG = "stalled", "hung"
 """A site's work doesn't count (`method/stalls.py`). A restart may only cure the second."""
 
+NO_LENGTH_YET = "no_length_yet"
+"""A guest has to wait until a trusted site has given the run a length."""
+
 OLD_COPY = "old_copy"
 """The syncer lacks versions that the learner has seen."""
 

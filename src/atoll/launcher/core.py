@@ -23,8 +23,8 @@ from typing import Literal
 
 from atoll.common.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
 from atoll.common.observe.status import Status, outcome_in
-from atoll.core.method.state import FINISHING, TRAINING, Outcome
 from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.states import FINISHING, TRAINING, Outcome
 from atoll.core.workload.changes import HEADING
 from atoll.launcher.advice import REPEAT, under_up
 from atoll.launcher.config.sites import HERE, SYNCER

@@ -38,9 +38,9 @@ from atoll.common.watcher import (
     ask_to_stop,
     has_syncer,
 )
-from atoll.core.method.state import FINISHING, INITIAL
 from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
+from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.run_folder import refuse_taken
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import ANSWER_S, POLL_S

@@ -32,8 +32,8 @@ from atoll.common.store.log.reader import has_begun, read_run
 from atoll.common.store.log.versions import stored_model
 from atoll.common.store.places import store_at
 from atoll.common.watcher import RefusedHereError, UnreachableError, history_of
-from atoll.core.method.state import INITIAL
 from atoll.core.reasons import ENDED
+from atoll.core.states import INITIAL
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import ANSWER_S, POLL_S, START_S
 from atoll.launcher.engines.answers import PartFile

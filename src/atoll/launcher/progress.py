@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from atoll.common.observe.status import HealthStatus, Status
-from atoll.core.method.roster import AWAY
+from atoll.core.states import AWAY
 
 
 @dataclass(frozen=True, slots=True)

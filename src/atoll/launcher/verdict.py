@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import HealthStatus, Status
-from atoll.core.syncer.causes import enumerated
+from atoll.core.wording import enumerated
 from atoll.launcher.advice import under_up
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import printable

@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.core.learner.state import LEAVING, OVER, LearnerState
-from atoll.core.method.roster import BUSY, LIVE
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method.state import Fragment
+from atoll.core.states import BUSY, LIVE
+from atoll.core.syncer.state import SyncerState
 from atoll.core.workload.leases import LeaseBook
 
 

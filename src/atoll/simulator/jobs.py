@@ -14,10 +14,10 @@ from atoll.core.effects import Effect, Merge
 from atoll.core.events import Arrived, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
-from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.method.sync_interval import SyncInterval
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
+from atoll.core.states import INITIAL, TRAINING
 from atoll.simulator.network import Island, Link
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
@@ -157,7 +157,8 @@ class PlayedJob:
         world.run_until(has_seen_enough, math.inf)
         if state.phase in (INITIAL, TRAINING):
             tokens_s = sum(self._tokens_s(island) for island in self._counting())
-            self.skipped_s = max(0.0, state.length.total(world.run) - state.progress) / tokens_s
+            left = state.workload.length.total(world.run) - state.workload.progress
+            self.skipped_s = max(0.0, left) / tokens_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
         world.run_until(lambda: self._is_over() or world.counts.events > 2 * MOST_EVENTS, math.inf)
         return self

@@ -10,8 +10,8 @@ import time
 
 from atoll.common.observe.account import Account, SiteAccount
 from atoll.common.store.log.entries import Usage
-from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.states import TRAINING
 from atoll.syncer.driver import SyncerDriver
 
 HOUR_S = 3600.0
@@ -85,7 +85,7 @@ class Bill:
         driver, service = self._driver, self._service
         prices = {name: site.price_per_hour for name, site in self._last.sites.items()}
         prices |= service.machine_prices | service.site_prices
-        current = {} if driver.run is None else driver.run.state.sites
+        current = {} if driver.run is None else driver.run.state.workload.sites
         sites = {}
         for name in sorted({*self._earlier.sites, *current}):
             before, now = self._earlier.sites.get(name, SiteAccount()), current.get(name)

@@ -17,9 +17,9 @@ from atoll.common.observe.tape.record import TapeWriter
 from atoll.common.store.log.chain import Chain, Stored
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.method.roster import LEFT
-from atoll.core.method.state import SyncerState
+from atoll.core.states import LEFT
 from atoll.core.syncer.core import SyncerCore
+from atoll.core.syncer.state import SyncerState
 from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.settings import Merging

@@ -7,17 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 from atoll.common import machine
-from atoll.common.protocol.records import RecordError, unpack
-from atoll.common.store.log.entries import Chosen, Decided, NewVersion, uses_removed_feature
+from atoll.common.store.log.core_state import saved_state
+from atoll.common.store.log.entries import Chosen, Decided, NewVersion
 from atoll.common.store.log.reader import Recovered
-from atoll.common.store.log.snapshots import Snapshot, snapshot_name
 from atoll.common.store.log.versions import stored_model
 from atoll.core import events as ev
-from atoll.core.method.state import SyncerState
-from atoll.core.plans import Plan
 from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.core.workload.seats import Seat
 from atoll.syncer import SyncerError
 from atoll.syncer.context import Context
 from atoll.syncer.open_run import GlobalParameters, OpenRun
@@ -101,27 +97,6 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
         elif isinstance(fact, NewVersion):
             run.handle(ev.MergeRecovered(fact.merge, fact.stored.digest))
     return run
-
-
-def saved_state(snapshot: Snapshot) -> SyncerState:
-    """The core's state in a snapshot. Raises OtherVersion."""
-    try:
-        state: SyncerState = unpack("SyncerState", snapshot.core)
-    except RecordError as error:
-        raise uses_removed_feature(snapshot_name(snapshot.entry), error) from error
-    if state.sites and not state.seats.taken:
-        _add_seats(state)
-    return state
-
-
-def _add_seats(state: SyncerState) -> None:
-    """Atoll 0.6 counted the work by site, and not by seat."""
-    state.length.recount()
-    for name, site in state.sites.items():
-        plan = site.plan or Plan()
-        seat = state.seats.taken.setdefault(site.seat, Seat())
-        seat.site, seat.plan, seat.work = name, plan, seat.work + site.work
-        seat.dataset = state.length.dataset_of(name, state.length.plans.get(name, plan))
 
 
 def _in_todays_terms(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

@@ -33,13 +33,14 @@ from atoll.common.store.disk import Disk
 from atoll.common.store.folder import FolderBlobs
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import Fenced, OtherRun, documents
+from atoll.common.store.log.core_state import saved_state
 from atoll.common.store.log.identity import check_run
 from atoll.common.store.log.moving import moved_to
 from atoll.common.store.log.reader import Recovered, blobs_of, read_run_in
 from atoll.common.store.log.writer import Writer, begin_run, take_over
 from atoll.common.store.places import check_store, is_bucket
-from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.reasons import ENDED
+from atoll.core.states import INITIAL, TRAINING
 from atoll.syncer import Refusal, SyncerError
 from atoll.syncer.api.accept import IDLE_S, Connections, MeteredHandler, RequestLog, listen
 from atoll.syncer.api.authorize import guard, route
@@ -54,7 +55,7 @@ from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.merger import MergerFailed, MergerLost
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
 from atoll.syncer.notes import Notes
-from atoll.syncer.recovery import recover, saved_state
+from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import StatusBoard

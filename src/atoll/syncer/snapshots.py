@@ -132,7 +132,8 @@ class Snapshots:
         service, passed_s = settings.service, state.now_s - self._last_s
         num_rounds = self._num_merges / len(state.fragments)
         is_long = num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
-        self._retention = Retention(self._retention.num_permanent, state.length.total(settings.run))
+        length = state.workload.length.total(settings.run)
+        self._retention = Retention(self._retention.num_permanent, length)
         is_due = (
             num_rounds >= service.snapshot_every_merges / settings.protocol.P
             or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from atoll.common.links.packets import Counted, Packets, counted
-from atoll.core.syncer.causes import LOSSY, UNSENT
+from atoll.core.troubles import LOSSY, UNSENT
 
 
 def look(

@@ -18,10 +18,9 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.messages import Standing
-from atoll.core.method.roster import LEFT
-from atoll.core.method.state import FINISHING, INITIAL, TRAINING
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
+from atoll.core.states import FINISHING, INITIAL, LEFT, TRAINING
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.workload.leases import MOST_AHEAD
 from atoll.simulator.invariants import check_syncer
@@ -668,7 +667,7 @@ def test_learners_have_max_away_s_to_return_after_a_restart() -> None:
     assert syncer.core.status()["registered"] == 2
     wait_beside(syncer, 2.0)
     assert syncer.core.status()["registered"] == 1
-    assert syncer.core.state.leases.returned == [0]
+    assert syncer.core.state.workload.leases.returned == [0]
 
 
 def test_learner_can_return_if_its_removal_was_not_written() -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from atoll.core.events import NEVER
-from atoll.core.method.roster import AWAY, BUSY, LEFT, LIVE, Member, Roster, new_member
+from atoll.core.method.roster import Member, Roster, new_member
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import AWAY, BUSY, LEFT, LIVE
 
 S = ProtocolSettings(M=2, P=1, H=4, busy_after_steps=3.0, silence_s=10.0, beat_s=2.0)
 

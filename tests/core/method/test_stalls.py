@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from atoll.core import events as ev
-from atoll.core.method.state import TRAINING
 from atoll.core.reasons import ENDED, HUNG, STALLED, SUSPENDED
 from atoll.core.received import Received
+from atoll.core.states import TRAINING
 from atoll.simulator.wire import BodySizes
 from atoll.simulator.world import Conditions
 from core.workload.test_loops import Scripts
@@ -55,7 +55,7 @@ def test_site_that_hangs_is_stopped_for_a_restart_and_the_others_go_on() -> None
     run["b"].stall(FOR_EVER_S)
     run.go(32 * MINUTE_S)
     assert stopped(run) == {"b": HUNG} and run.syncer.state.phase == TRAINING
-    assert not run.syncer.state.missing["b"].is_done
+    assert not run.syncer.state.workload.missing["b"].is_done
 
 
 @pytest.mark.parametrize("thin", ["b", "ab"])
@@ -70,7 +70,7 @@ def test_site_whose_link_never_suffices_is_given_up(thin: str, good_s: float) ->
         assert_suspended_after(run, 30 * MINUTE_S, 2 * HOUR_S)
         return
     run.until(lambda: bool(stopped(run)), 2 * HOUR_S)
-    assert stopped(run) == {"b": STALLED} and not run.syncer.state.expected_back(HOUR_S)
+    assert stopped(run) == {"b": STALLED} and run.syncer.state.workload.given_up == ["b"]
     assert run.go(HOUR_S).syncer.state.phase == TRAINING
 
 

@@ -8,17 +8,15 @@ from typing import Any
 import pytest
 
 from atoll.core.ids import Mark
-from atoll.core.method.roster import AWAY, LIVE, new_member
-from atoll.core.method.state import Fragment, Missing, Rival, SyncerState, new_state
+from atoll.core.method.roster import new_member
+from atoll.core.method.state import Fragment, Rival
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import (
-    ANOTHER_MODEL,
-    CAUSES,
-    LOSSY,
-    UNSENT,
-    causes_of,
-)
+from atoll.core.states import AWAY, LIVE
+from atoll.core.syncer.causes import causes_of
+from atoll.core.syncer.state import SyncerState, new_state
+from atoll.core.troubles import ANOTHER_MODEL, CAUSES, LOSSY, UNSENT
+from atoll.core.workload.state import Missing
 
 H = 8
 
@@ -82,11 +80,11 @@ def test_missing_site_is_reported_like_an_away_one_with_the_fix() -> None:
     away = causes(state)
     assert "atoll remove RUN b" in away["degraded"]
     del state.roster.members["b"]
-    state.missing["b"] = Missing(90.0, "its connection was lost")
+    state.workload.missing["b"] = Missing(90.0, "its connection was lost")
     gone = causes(state)
     assert gone == away, "the sentence is the same after its session has ended"
     assert (gone["missing"], gone["expected"]) == (["b"], 2)
-    state.missing["b"].why = "\x1b[2J" * 100
+    state.workload.missing["b"].why = "\x1b[2J" * 100
     assert "\x1b" not in degraded(state) and len(degraded(state)) < 500
 
 

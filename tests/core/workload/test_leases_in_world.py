@@ -19,7 +19,7 @@ DATA: dict[str, Any] = {"dataset_items": ITEMS, "lease_items": 20, "max_away_s":
 
 
 def book_of(run: Run) -> LeaseBook:
-    return run.world.syncer.core.state.leases
+    return run.world.syncer.core.state.workload.leases
 
 
 def leases_of(run: Run) -> list[Lease]:
@@ -129,8 +129,13 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
     assert len(leases_of(run)) > 20
     syncer = run.world.syncer
     syncer.kept = syncer.core.durable()
-    for life, leases in syncer.kept.leases.by_life.items():  # only grants are written at once
-        syncer.kept.leases.by_life[life] = [Lease(at.number, at.block, True) for at in leases]
+    for (
+        life,
+        leases,
+    ) in syncer.kept.workload.leases.by_life.items():  # only grants are written at once
+        syncer.kept.workload.leases.by_life[life] = [
+            Lease(at.number, at.block, True) for at in leases
+        ]
     syncer.kill()
     run.world.syncer.start()
     run.go(15.0)

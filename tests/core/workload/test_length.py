@@ -13,10 +13,10 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
 from atoll.core.messages import News, Standing
-from atoll.core.method.state import INITIAL, TRAINING
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import INITIAL, TRAINING
 from atoll.core.syncer.core import SyncerCore
 from atoll.simulator.payload import Payload
 from pair import sail
@@ -75,7 +75,7 @@ class Run:
         restarted = SyncerCore(self.core.settings, self.core.run)
         for each in self.records:
             restarted.handle(0.0, ev.RecordRecovered(each.number, each.kind, each.fields))
-        assert restarted.state.length == self.core.state.length
+        assert restarted.state.workload.length == self.core.state.workload.length
         return self.core.status()["budget_steps"]
 
 
@@ -197,7 +197,7 @@ def test_founder_that_reads_the_most_rows_sets_the_length_and_the_step() -> None
     run = Run()
     run.join("a", steps_of(40))
     news = run.join("b", steps_of(40, batch_size=16))
-    assert (run.core.state.length.planned, news.run.budget) == (640, 40)
+    assert (run.core.state.workload.length.planned, news.run.budget) == (640, 40)
 
 
 @pytest.mark.parametrize("run", [{}, {"budget_steps": 40}])
@@ -210,7 +210,7 @@ def test_later_site_changes_neither(run: dict[str, int], name: str, job: Job) ->
     found = begun(steps_of(40), **run)
     for _ in range(2):  # also after its restart
         found.join(name, job)
-        assert found.steps == 40 and found.core.state.length.total(found.core.run) == 320
+        assert found.steps == 40 and found.core.state.workload.length.total(found.core.run) == 320
 
 
 JOBS = [REEFS, DESERTS, replace(REEFS, data=replace(REEFS.data, batch_size=64, num_batches=13))]
@@ -221,7 +221,7 @@ def test_nobody_changes_a_run_in_which_a_founder_trains(events: list[tuple[str, 
     run = begun(REEFS)
     for name, job in events:
         run.crash(name) if job == "crash" else run.join(name, job)
-    assert (run.steps, run.core.state.length.planned) == (300, 2400)
+    assert (run.steps, run.core.state.workload.length.planned) == (300, 2400)
     assert not run.news["a"].refused
 
 
@@ -237,14 +237,16 @@ def test_expected_site_is_only_a_founder_while_the_run_waits(comes_s: int, rows:
     run.go(0.001)["c"].kill()
     before = run.go(comes_s).syncer.status()["share_trained"]
     run["c"].revive()
-    assert run.go(5).syncer.state.length.planned == rows
+    assert run.go(5).syncer.state.workload.length.planned == rows
     assert (run.syncer.status()["share_trained"] > before) == (rows == 8000)
 
 
 def test_user_lengthens_a_run_by_editing_its_config() -> None:
     run = begun(steps_of(40))
     assert run.join("a", steps_of(80, batch_size=64)).run.budget == 80
-    assert run.steps == 80 and run.core.state.length.planned == 640, "steps keep their size"
+    assert run.steps == 80 and run.core.state.workload.length.planned == 640, (
+        "steps keep their size"
+    )
 
 
 def test_user_can_give_all_sites_more_data() -> None:
@@ -295,7 +297,7 @@ def test_trainer_beside_a_whole_loop_ends_the_run_whichever_comes_first() -> Non
         run = Run()
         for name, job in zip("ab", order, strict=True):
             run.join(name, job)
-        length = run.core.state.length
+        length = run.core.state.workload.length
         assert length.total(run.core.run) == 320 and not length.ends_with_loops(run.core.run)
 
 
@@ -319,7 +321,11 @@ def test_checkpoint_only_counts_if_the_run_begins_with_its_weights() -> None:
     run.tell(ev.RetireAsked("a"))
     for fragment in range(run.core.settings.P):
         run.tell(ev.InitialStored(fragment, "digest"))
-    assert (run.core.state.phase, run.core.state.length.resumed, run.steps) == (TRAINING, 0, 200)
+    assert (run.core.state.phase, run.core.state.workload.length.resumed, run.steps) == (
+        TRAINING,
+        0,
+        200,
+    )
 
 
 def test_checkpoint_has_seen_nothing_of_another_sites_data() -> None:

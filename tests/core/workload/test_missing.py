@@ -6,7 +6,7 @@ import pytest
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.method.state import TRAINING
+from atoll.core.states import TRAINING
 from pair import HandSyncer, codes, refusals_in
 
 LEASE_S = 120.0
@@ -32,7 +32,7 @@ def lose_for_good(syncer: HandSyncer, name: str, *others: str) -> None:
 
 
 def missing(syncer: HandSyncer) -> list[str]:
-    return list(syncer.core.state.missing)
+    return list(syncer.core.state.workload.missing)
 
 
 def test_missing_site_is_still_missing_after_a_restart() -> None:
@@ -51,7 +51,7 @@ def test_learner_is_missing_if_it_fails_but_not_if_it_finishes() -> None:
     assert missing(syncer) == []
     why = "the loop ended with OutOfMemoryError"
     syncer.say("c", leaving=why, is_done=False)
-    assert syncer.core.state.missing["c"].why == why
+    assert syncer.core.state.workload.missing["c"].why == why
 
 
 def test_site_that_has_given_up_is_missed_but_not_waited_for() -> None:
@@ -102,7 +102,7 @@ def test_new_learners_replace_missing_ones() -> None:
         assert missing(syncer) == [f"spot-{number - 2}"]
         syncer.join(f"spot-{number}")
         assert missing(syncer) == []
-    assert syncer.core.state.roster.members["spot-11"].in_place_of == "spot-9"
+    assert syncer.core.state.workload.lives["spot-11"].in_place_of == "spot-9"
 
 
 def test_learner_that_returns_under_another_name_is_the_same_site() -> None:
@@ -112,7 +112,7 @@ def test_learner_that_returns_under_another_name_is_the_same_site() -> None:
     syncer.join("c")
     wait_with(syncer, LEASE_S, "a", "c")
     assert missing(syncer) == []
-    assert syncer.core.state.roster.members["c"].in_place_of == "b"
+    assert syncer.core.state.workload.lives["c"].in_place_of == "b"
 
 
 def test_new_site_replaces_none_that_returns_after_a_restart() -> None:

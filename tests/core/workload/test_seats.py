@@ -24,7 +24,7 @@ def test_restarted_site_goes_on_from_the_log_and_an_added_one_from_the_furthest_
     restarted = SyncerCore(run.core.settings, run.core.run)
     for each in run.records:
         restarted.handle(0.0, ev.RecordRecovered(each.number, each.kind, each.fields))
-    assert restarted.state.seats == run.core.state.seats
+    assert restarted.state.workload.seats == run.core.state.workload.seats
 
 
 def test_added_site_with_its_own_stream_begins_at_its_first_row() -> None:

@@ -265,7 +265,7 @@ def test_new_site_only_replaces_one_with_the_same_data() -> None:
         loops.plans = {"b": reading("dogs"), "c": reading(data)}
         joins_late(run, "c", 300)
         run.go(50)["b"].kill()
-        assert [*run.go(300).syncer.state.missing] == missing
+        assert [*run.go(300).syncer.state.workload.missing] == missing
 
 
 def test_with_iid_data_nothing_is_held() -> None:

@@ -32,7 +32,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import CONTROL, SYNCER_FRAME_BYTES
 from atoll.core import events as ev
 from atoll.core.backoff import next_pause_s
-from atoll.core.syncer.causes import SMALL_MTU
+from atoll.core.troubles import SMALL_MTU
 from atoll.threads import new_thread
 
 FIRST_PAUSE_S = 0.2

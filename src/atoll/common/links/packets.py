@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from atoll.core.syncer.causes import LOSSY, UNSENT
+from atoll.core.troubles import LOSSY, UNSENT
 
 _INFO_BYTES = 220
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""

@@ -12,10 +12,9 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from atoll.common.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
-from atoll.core.method.roster import LIVE
-from atoll.core.method.state import FINISHING, TRAINING
 from atoll.core.reasons import SUSPENDED
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import FINISHING, LIVE, TRAINING
 
 STARTING = "starting"
 HEALTHY = "healthy"

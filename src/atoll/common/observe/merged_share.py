@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from atoll.common.observe.status import LearnerStatus
-from atoll.core.method.roster import AWAY
 from atoll.core.reasons import Reason
-from atoll.core.syncer.causes import UNMERGED
+from atoll.core.states import AWAY
+from atoll.core.troubles import UNMERGED
 
 NEW_INTERVALS, UNMERGED_S = 2, 15.0
 """Work may be on its way for so many sync intervals, or this long. That must exceed `silence_s`,

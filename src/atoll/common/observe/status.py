@@ -16,8 +16,8 @@ import msgspec
 
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
-from atoll.core.method.state import Outcome
 from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.states import Outcome
 from atoll.core.syncer.status import CoreStatus
 from atoll.core.workload.seats import ENOUGH
 

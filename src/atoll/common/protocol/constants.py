@@ -12,7 +12,7 @@ from atoll.common.protocol import WireError
 
 PROTOCOL = 11
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
-FORMAT = 15
+FORMAT = 16
 """The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an
 older Atoll could no longer read them.
 """

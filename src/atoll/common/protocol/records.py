@@ -14,7 +14,7 @@ import msgspec
 from atoll.core.effects import Effect
 from atoll.core.events import LearnerEvent, SyncerEvent
 from atoll.core.learner.state import LearnerState
-from atoll.core.method.state import SyncerState
+from atoll.core.syncer.state import SyncerState
 
 
 class RecordError(ValueError):

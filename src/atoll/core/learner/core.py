@@ -53,11 +53,11 @@ from atoll.core.learner.state import (
     Holding,
     LearnerState,
 )
-from atoll.core.method.state import FINISHING, INITIAL
 from atoll.core.method.weights import BEYOND_TIME_S
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.settings import ProtocolSettings
-from atoll.core.syncer.causes import TOLD, sentence
+from atoll.core.states import FINISHING, INITIAL
+from atoll.core.troubles import TOLD, sentence
 
 RESEND_INITIAL_S = 120.0
 """If the syncer still asks for the initial weights this long after they were sent, it lost some."""

@@ -12,7 +12,7 @@ example with sites a and b, of which b has slow steps:
 **Only a few fragments are called at a time.** Otherwise the mergers would have to hold every site's
 whole model. If even those don't fit, what has arrived is merged first, and the rest afterwards.
 
-**Waiting has one limit**: the time that a loop may show no life (`progress.patience_s`), plus the
+**Waiting has one limit**: the time that a loop may show no life (`unmerged.patience_s`), plus the
 measured time for its bytes, unless its link is hopeless (`stalls.py`). A site that is cut off
 meanwhile gets `max_away_s` to come back. The run then ends without that work, and says how much is
 missing.
@@ -20,19 +20,19 @@ missing.
 
 from __future__ import annotations
 
-from atoll.core.method import intervals
-from atoll.core.method.roster import AWAY, LEFT, Member
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method import intervals, unmerged
+from atoll.core.method.roster import Member
+from atoll.core.method.state import Fragment, MethodState
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.workload import progress
+from atoll.core.states import AWAY, LEFT
 
 AT_ONCE = 4
 """Enough to keep a link busy while earlier fragments are merged."""
 LAST_WORK = Reason("last", "the run is ending")
 
 
-def next_to_call(state: SyncerState) -> list[Fragment]:
+def next_to_call(state: MethodState) -> list[Fragment]:
     """The fragments to call now. The most overdue come first: sites have their newest versions."""
     unfinished = [fragment for fragment in state.fragments if not fragment.final]
     uncalled = [fragment for fragment in unfinished if not fragment.in_last_round]
@@ -48,7 +48,7 @@ def is_called(fragment: Fragment, member: Member) -> bool:
 
 
 def awaited(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, fragment: Fragment
+    state: MethodState, settings: ProtocolSettings, run: RunSettings, fragment: Fragment
 ) -> str:
     """A site whose work the fragment is waiting for; empty if there is none."""
     for member in state.roster.members.values():
@@ -67,18 +67,18 @@ def _owes(fragment: Fragment, member: Member) -> bool:
         return True  # after a restart of the syncer, its last report may be an old one
     if not member.step:
         return False
-    return not member.has_stopped or progress.sent_step(member, fragment) < member.step
+    return not member.has_stopped or unmerged.sent_step(member, fragment) < member.step
 
 
 def _limit_s(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+    state: MethodState, settings: ProtocolSettings, run: RunSettings, member: Member
 ) -> float:
     """Until when the run waits for this learner's work."""
-    if member.name in state.guests or not progress.is_getting_through(state, member):
+    if member.name in state.guests or not unmerged.is_getting_through(state, member):
         return 0.0
     if member.state == AWAY:  # if it was gone before, the others have made up for its work
         return member.since_s + run.max_away_s if member.since_s >= state.finishing_s else 0.0
-    patience_s = progress.patience_s(settings, run, member)
+    patience_s = unmerged.patience_s(settings, run, member)
     # An evaluation may take any time, unless the user wants the run to stop.
     is_urgent = state.stop is not None and state.stop.cause == "stopped"
     active_s = member.stepped_s if is_urgent else max(member.stepped_s, member.alive_s)

@@ -37,10 +37,11 @@ from dataclasses import replace
 
 from atoll.core.effects import MergeTerm
 from atoll.core.ids import PseudoGradient
-from atoll.core.method.roster import LIVE, Member
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method.roster import Member
+from atoll.core.method.state import Fragment, MethodState
 from atoll.core.method.weights import term_of
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import LIVE
 
 LONGER_TEXTS = 1.1
 """A guest may exceed the trusted tokens per step by this factor, as texts vary in length."""
@@ -50,7 +51,7 @@ learner. A single one may be a fluke, such as the first one after a restart.
 """
 
 
-def is_called(state: SyncerState, fragment: Fragment, member: Member) -> bool:
+def is_called(state: MethodState, fragment: Fragment, member: Member) -> bool:
     """Whether this is a guest that should send a pseudo-gradient for the fragment's open round."""
     is_asked = fragment.round is not None and member.state == LIVE and member.name in state.guests
     return is_asked and member.answered[fragment.number] < fragment.round_number
@@ -74,7 +75,7 @@ def _highest_trusted(claims: Mapping[str, float], guests: Container[str]) -> flo
     return max((value for name, value in claims.items() if name not in guests), default=0.0)
 
 
-def _token_limits(state: SyncerState) -> dict[str, float]:
+def _token_limits(state: MethodState) -> dict[str, float]:
     """The cap on each guest's tokens per step. A number in the guest's invite takes precedence."""
     members, guests = state.roster.members, state.guests
     claims = {
@@ -87,7 +88,7 @@ def _token_limits(state: SyncerState) -> dict[str, float]:
 
 
 def counted(
-    state: SyncerState, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
+    state: MethodState, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
 ) -> dict[str, PseudoGradient]:
     """The pseudo-gradients, with each guest's steps and tokens capped.
 
@@ -112,7 +113,7 @@ def counted(
 
 
 def terms(
-    state: SyncerState,
+    state: MethodState,
     settings: ProtocolSettings,
     fragment: Fragment,
     pseudo_gradients: dict[str, PseudoGradient],

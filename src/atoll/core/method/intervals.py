@@ -33,14 +33,23 @@ from atoll.core.arithmetic import median
 from atoll.core.events import NEVER
 from atoll.core.ids import USUAL
 from atoll.core.method.admission import refusal
+from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
-from atoll.core.method.roster import AWAY, Member
-from atoll.core.method.state import INITIAL, TRAINING, SyncerState
-from atoll.core.method.sync_interval import HEADROOM, SiteLink, SyncInterval, Timing, interval_for
+from atoll.core.method.roster import Member
+from atoll.core.method.state import MethodState
+from atoll.core.method.sync_interval import (
+    HEADROOM,
+    SiteLink,
+    Speeds,
+    SyncInterval,
+    Timing,
+    interval_for,
+)
 from atoll.core.method.timing import AWAITED_S, quorum_step_s
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import TOO_SLOW, UNSENT, link_warnings, shown_speed
-from atoll.core.workload import shares
+from atoll.core.states import AWAY, INITIAL, TRAINING
+from atoll.core.troubles import TOO_SLOW, UNSENT, sentence
+from atoll.core.wording import shown_speed
 
 EVERY_S = 0.25
 """How often to work out the sync interval. With hundreds of learners, every report would be too
@@ -53,7 +62,13 @@ WORTH_TELLING = 1.5
 """The log mentions the sync interval again when it has changed by this factor."""
 
 
-def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> bool:
+def update(
+    state: MethodState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    workload: Workload,
+    out: Journal,
+) -> bool:
     """Work out the sync interval again if it is time. Returns whether a waiting call may be due."""
     if not settings.follows_links or not run.up_bytes:
         return False
@@ -69,9 +84,9 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     timing = Timing(
         step_s=step_s,
         shortest_steps=settings.H,
-        run_steps=_run_steps(members, state, run, step_s),
+        run_steps=_run_steps(members, workload, step_s),
         merging_s=settings.P * median(state.merges_s),
-        num_needed=len(members) if shares.are_in_force(state, run) else settings.quorum,
+        num_needed=len(members) if workload.needs_every_site() else settings.quorum,
         awaited_s=run.down_bytes / AWAITED_BYTES_S if _awaits_a_site(state, settings) else 0.0,
         coding_sizes=run.coding_sizes,
         num_fragments=settings.P,
@@ -91,18 +106,18 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
     return state.call_at_s < NEVER
 
 
-def is_paused(state: SyncerState) -> bool:
+def is_paused(state: MethodState) -> bool:
     """Whether a call that is due waits for a link to be measured."""
     is_waiting = state.phase == TRAINING and state.call_at_s < NEVER
     return is_waiting and bool(state.measuring) and state.now_s < state.new_site_s + AWAITED_S
 
 
-def _has_several_processes(state: SyncerState) -> bool:
+def _has_several_processes(state: MethodState) -> bool:
     """Whether a trusted learner has. See the top of this file."""
     return any(member.said.steps_ahead > 1 for member in state.trusted_live())
 
 
-def is_being_measured(member: Member, state: SyncerState, settings: ProtocolSettings) -> bool:
+def is_being_measured(member: Member, state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether a trusted learner is waiting for a direction of its link whose speed isn't known."""
     said = member.said
     if member.state == AWAY:
@@ -122,7 +137,7 @@ def is_being_measured(member: Member, state: SyncerState, settings: ProtocolSett
     return False
 
 
-def _awaits_a_site(state: SyncerState, settings: ProtocolSettings) -> bool:
+def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether a site hasn't joined yet, or its link hasn't been measured."""
     if state.now_s >= state.new_site_s + AWAITED_S:
         return False
@@ -131,7 +146,7 @@ def _awaits_a_site(state: SyncerState, settings: ProtocolSettings) -> bool:
     return is_unknown or len(state.processes) < settings.M
 
 
-def _has_a_link(member: Member, state: SyncerState) -> bool:
+def _has_a_link(member: Member, state: MethodState) -> bool:
     """Whether the learner's link counts. If rounds were short during every brief outage, the site
     would come back to more versions than its link can catch up with.
     """
@@ -159,7 +174,7 @@ def all_bytes_s(member: Member, run: RunSettings) -> float:
 
 
 def _links_of(
-    members: list[Member], state: SyncerState, settings: ProtocolSettings, run: RunSettings
+    members: list[Member], state: MethodState, settings: ProtocolSettings, run: RunSettings
 ) -> list[SiteLink]:
     rates = {
         member.name: member.tokens_per_s for member in members if member.step and member.step_s
@@ -184,7 +199,7 @@ def _links_of(
     return links
 
 
-def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
+def _has_piled_up(member: Member, state: MethodState, upload_s: float) -> bool:
     """Whether a learner's pseudo-gradients queue for its link, as they do after a sudden fall in
     its speed.
 
@@ -195,22 +210,17 @@ def _has_piled_up(member: Member, state: SyncerState, upload_s: float) -> bool:
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
 
 
-def _run_steps(members: list[Member], state: SyncerState, run: RunSettings, step_s: float) -> float:
+def _run_steps(members: list[Member], workload: Workload, step_s: float) -> float:
     """How many steps of `step_s` the whole run takes at the trusted learners' current speed.
 
     Those that pause or are briefly away count too, or each pause could change who is waited for.
     """
     training = [member for member in members if member.step and member.step_s]
-    if run.unit == "steps":
-        per_s = math.fsum(state.worth_of(member) / member.step_s for member in training)
-    else:
-        per_s = math.fsum(member.tokens_per_s for member in training)
-    length = state.length.total(run)
-    return max(1.0, length / per_s / step_s) if per_s and length else math.inf
+    return max(1.0, workload.duration_s(training) / step_s)
 
 
 def _tell(
-    state: SyncerState, settings: ProtocolSettings, before: SyncInterval, out: Journal
+    state: MethodState, settings: ProtocolSettings, before: SyncInterval, out: Journal
 ) -> None:
     """Log a sync interval that has changed much, other bits, and new warnings about links."""
     sync_interval, told = (
@@ -232,6 +242,20 @@ def _tell(
         if name not in before.too_slow:
             out.note(TOO_SLOW, warning)
             out.notify([name])
+
+
+def shown_links(speeds: Speeds) -> dict[str, str]:
+    """Each of these sites, with the speed that it has and that it would need."""
+    return {
+        name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
+        for name, (has, needs) in speeds.items()
+    }
+
+
+def link_warnings(interval: SyncInterval) -> dict[str, str]:
+    """What is wrong with each site's link, if anything."""
+    links = shown_links(interval.too_slow)
+    return {name: sentence(TOO_SLOW, [link]) for name, link in links.items()}
 
 
 def explained(interval: SyncInterval, H: int) -> str:

@@ -19,7 +19,8 @@ import math
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.method.state import Record, SyncerState
+from atoll.core.method.interface import Workload
+from atoll.core.method.state import MethodState, Record
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 
@@ -27,10 +28,11 @@ from atoll.core.settings import ProtocolSettings
 class Journal(fx.Outbox):
     """The syncer's outbox. It also writes records, and applies them in order."""
 
-    def __init__(self, settings: ProtocolSettings, state: SyncerState):
+    def __init__(self, settings: ProtocolSettings, state: MethodState, workload: Workload):
         super().__init__()
         self._settings = settings
         self._state = state
+        self._workload = workload
 
     def record(self, kind: str, fields: dict[str, str], reason: Reason, wait: bool) -> None:
         """Write a decision to disk. With `wait`, it takes effect only once written."""
@@ -43,7 +45,8 @@ class Journal(fx.Outbox):
         self.add(fx.Persist(number, kind, tuple(fields.items()), reason))
 
     def apply(self, kind: str, fields: dict[str, str]) -> None:
-        """Apply a record to the state."""
+        """Apply a record to the workload, and then to the method's state."""
+        self._workload.apply(kind, fields)
         self._state.apply(kind, fields, self._settings)
 
     def recovered(self, event: ev.RecordRecovered) -> None:

@@ -12,48 +12,40 @@ A learner that loses its connection keeps its place for a while. An example with
     b is back after an hour      it learns that its life is over, and asks for a new one
 
 A learner that left on purpose keeps its data until its remaining work is merged or dropped, but for
-`max_away_s` at most. `state.py` explains which sites are expected back.
+`max_away_s` at most. `workload/absences.py` explains which sites are expected back.
 """
 
 from __future__ import annotations
 
 import heapq
-import json
-import math
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.arithmetic import total
+from atoll.core.bounded import remember
 from atoll.core.events import NEVER
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.method import stalls
+from atoll.core.method import stalls, unmerged
+from atoll.core.method.interface import Rejection
 from atoll.core.method.news import refusal_for
 from atoll.core.method.phases import Phases
-from atoll.core.method.roster import AWAY, LEFT, Member
+from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import (
-    FINISHING,
-    GAVE_UP,
-    INITIAL,
-    LOST,
-    LOST_LINK,
-    TRAINING,
-    Record,
-    Rival,
-    Stop,
-    remember,
+from atoll.core.method.state import LOST, LOST_LINK, Record, Rival
+from atoll.core.reasons import (
+    ENDED,
+    LIFE_OVER,
+    NO_LENGTH_YET,
+    OLD_COPY,
+    REPLACED,
+    STALLED,
+    SUSPENDED,
+    Reason,
 )
-from atoll.core.plans import Plan, difference
-from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, STALLED, SUSPENDED, Reason
-from atoll.core.syncer.causes import DISPUTED, sentence
-from atoll.core.workload import batch_check as check
-from atoll.core.workload import learning_rate as scaling
-from atoll.core.workload import loops, progress, shares
-from atoll.core.workload.leases import fields_of, lease_size
-from atoll.core.workload.length import NO_LENGTH, NO_LENGTH_YET, Situation
-from atoll.core.workload.seats import LoopEnd
+from atoll.core.states import AWAY, FINISHING, GAVE_UP, INITIAL, LEFT, RETIRED, TRAINING, Stop
+from atoll.core.troubles import DISPUTED, sentence
 
 BEATS_OF_LIFE = 3
 """A process that is silent for this many beats is dead, even if its connection looks alive."""
@@ -72,6 +64,7 @@ class Members:
         self.run = rounds.run
         self.state = rounds.state
         self.out = rounds.out
+        self._workload = rounds.workload
         self._rounds = rounds
         self._phases = phases
 
@@ -142,76 +135,55 @@ class Members:
             return
         if state.asking.get(name) == said.process:
             return  # its new life is being written to disk, and it asks again every beat
-        if name not in state.guests and self._refuses_job(said):
-            return
-        state.incarnation += 1
-        state.asking[name] = said.process
-        fields = {"learner": name, "process": said.process, "incarnation": str(state.incarnation)}
-        if name in state.guests:
-            fields["guest"] = "yes"
-        if said.training:
-            fields["training"] = said.training
-        if said.plan:
-            fields |= said.plan.to_record()
-        if name not in state.guests:
-            fields |= self._set_by_plan(name, said.plan)
-        self.out.record("incarnation", fields, Reason("hello", f"{name} joins"), wait=True)
+        self._admit(said)
 
-    def _refuses_job(self, said: msg.Standing) -> bool:
-        """Refuse a site whose job doesn't fit those of the others. At the run's start, that costs
-        a minute, so all sites are stopped. Nobody knows which one has the right data.
-        """
-        state, name, plan = self.state, said.learner, said.plan or Plan()
-        # A site that is away may be about to restart with new data too.
-        away = {*state.roster.names(AWAY)} - self._joining().keys()
-        others = {who: own for who, own in self._plans_beside(name).items() if who not in away}
-        jobs = {who: own.job for who, own in others.items()}
-        reason = state.length.undeclared(name, plan.job, jobs, self.run)
-        reason = reason or loops.why_not_beside(name, plan, others, self.run)
-        if not reason:
-            return False
-        if any(other in state.asking for other in others):
-            return True  # it asks again, and by then the others are members
-        if not self._is_founding(name):
-            self._reject(said, reason)
-            return True
-        self._tell_refused(name, said.process, said.incarnation, reason)
-        self._stop_run(reason)
-        return True
+    def _admit(self, said: msg.Standing) -> None:
+        """Write a new life to disk, if the site's job fits the run."""
+        state, name = self.state, said.learner
+        match self._workload.admit(said):
+            case Rejection(reason=reason, stops_all=True):
+                self._tell_refused(name, said.process, said.incarnation, reason)
+                self._stop_run(reason)
+            case Rejection(reason=reason):
+                self._reject(said, reason)
+            case dict() as about_job:
+                state.incarnation += 1
+                state.asking[name] = said.process
+                fields = {
+                    "learner": name,
+                    "process": said.process,
+                    "incarnation": str(state.incarnation),
+                }
+                if name in state.guests:
+                    fields["guest"] = "yes"
+                reason = Reason("hello", f"{name} joins")
+                self.out.record("incarnation", fields | about_job, reason, wait=True)
 
     def check_batches(self, member: Member) -> None:
-        """Stop sites that train on the same batches: all at the run's start, or else the newer."""
-        state = self.state
-        twin = check.note(state, member)
-        if twin is None or self.run.allow_duplicate_work or state.phase in (FINISHING, ENDED):
+        """Stop sites that train on the same batches."""
+        rejection = self._workload.check_batches(member)
+        if rejection is None:
             return
-        newer = max(member, twin, key=lambda each: each.incarnation)
-        # A very short run may be over half done by its first comparison.
-        is_first_sample = len(member.samples) == len(twin.samples) == 1
-        is_new = not any(site.earlier_tokens for site in state.sites.values())
-        is_early = (
-            self._is_in_first_half() or (is_first_sample and is_new)
-        ) and not state.tally.compared
-        if is_early and newer.name in state.length.founders:
-            self._stop_run(check.same_batches(member, twin))
+        if rejection.stops_all:
+            self._stop_run(rejection.reason)
         else:
-            self._stop(newer, check.same_batches(member, twin))
+            self._stop(self.state.roster.members[rejection.site], rejection.reason)
 
     def check_stall(self, member: Member) -> None:
         """Stop a trusted site whose work doesn't count. If nobody's does, suspend the run."""
-        state, settings, run = self.state, self.settings, self.run
+        state, settings, run, workload = self.state, self.settings, self.run, self._workload
         is_going = state.phase in (INITIAL, TRAINING) and state.roster.present(member.name)
-        reason = stalls.why_stalled(state, settings, run, member) if is_going else None
+        reason = stalls.why_stalled(state, settings, run, workload, member) if is_going else None
         if reason is None:
             return
-        if stalls.is_hopeless(state, settings, run):
+        if stalls.is_hopeless(state, settings, run, workload):
             why = f"{stalls.NOTHING_COUNTS}: {reason}"
             self._phases.stop(Stop("stalled", why))
             self._send_home(why, state.trusted())
             return
         self._stop(member, reason)
         if reason.code == STALLED:
-            self.gave_up(member.name)
+            self.gave_up(ev.GaveUp(member.name))
 
     def suspended(self) -> None:
         """Send everybody home."""
@@ -236,66 +208,6 @@ class Members:
         member.said = replace(member.said, is_done=False)
         self._depart(member, code, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
 
-    def _plans_beside(self, name: str) -> dict[str, Plan]:
-        """Those of the other trusted sites that haven't stopped training, or are about to begin."""
-        state = self.state
-        plans = {
-            member.name: member.plan
-            for member in state.trusted()
-            if not member.has_stopped and state.phase != ENDED
-        }
-        plans |= {other: Plan.from_record(fields) for other, fields in self._joining().items()}
-        return {other: plan or Plan() for other, plan in plans.items() if other != name}
-
-    def _joining(self) -> dict[str, dict[str, str]]:
-        """The records of the trusted sites whose new lives aren't on disk yet."""
-        records = (record.fields for record in self.state.pending.values())
-        return {fields["learner"]: fields for fields in records if "role" in fields}
-
-    def _is_founding(self, name: str) -> bool:
-        """Whether a trusted site that joins now is one of those that the run begins with."""
-        state, length = self.state, self.state.length
-        founders = {*length.founders, *self._joining()}
-        if not founders or (name in founders and not state.trained and state.phase != ENDED):
-            return True
-        if len(founders) >= self.settings.M or state.phase == ENDED:
-            return False
-        # The run keeps half of its length for that long (`shares.is_half_reached`).
-        is_waiting = state.phase == INITIAL or state.now_s < length.founded_s + self.run.max_away_s
-        return is_waiting and self._is_in_first_half()
-
-    def _is_in_first_half(self) -> bool:
-        """Also if the run's length is unknown."""
-        return self.state.done <= 0.5
-
-    def _set_by_plan(self, name: str, plan: Plan | None) -> dict[str, str]:
-        """The fields of a record that say what a trusted site's job decides for the run."""
-        state, run = self.state, self.run
-        now = Situation(
-            is_founding=self._is_founding(name),
-            has_ended=state.phase == ENDED,
-            others={other: own.job for other, own in self._plans_beside(name).items()},
-            before=state.sites[name].plan if name in state.sites else None,
-        )
-        fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
-        if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
-            rows = [member.said.received.stream_row for member in state.trusted()]
-            fields["furthest_row"] = str(max([0, *rows, *state.seats.rows.values()]))
-        if plan is None or plan.assignment.reading != "leased":
-            return fields
-        job, assignment = plan.job, plan.assignment
-        step_size = math.ceil(job.data.rows_in_batch(job.replicas) * assignment.accumulation)
-        if job.data.is_comparable or run.data_rule != "own":
-            fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, self.settings.M))
-            book, keys = state.leases, [other.data.key for other in now.others.values()]
-            is_unused = book.data and book.data not in keys and not state.length.adds_up
-            if is_unused and not book.is_for(plan, run) and run.data_rule != "own":
-                fields["replaces_data"] = "yes"  # the user has changed or mended it
-            if run.share_skipped:  # the earlier run has read the first rows
-                all_steps = run.budget_steps * plan.assignment.division or plan.assignment.steps
-                fields["skipped_rows"] = str(int(run.share_skipped * all_steps) * step_size)
-        return fields
-
     def _refusal(self, said: msg.Standing) -> Reason | None:
         """Why a process can't take part; None if it can."""
         name, state = said.learner, self.state
@@ -311,7 +223,7 @@ class Members:
             )
         if reason := state.why_stopped(name, said.process):
             return reason
-        if state.stopped_why and name in state.listed:  # it was still loading then
+        if state.stopped_why and self._workload.is_listed(name):  # it was still loading then
             return Reason("stopped", state.stopped_why)
         is_member = present is not None and present.process == said.process
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
@@ -322,12 +234,7 @@ class Members:
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
-        if state.length.total(self.run) or state.length.has_whole_loops:
-            return None
-        if name in state.guests:
-            return NO_LENGTH_YET
-        assignment = (said.plan or Plan()).assignment
-        return None if assignment.steps or assignment.ends_itself else NO_LENGTH
+        return self._workload.why_no_length(said)
 
     def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
         """Whether the member keeps its name when another process asks for it.
@@ -353,7 +260,7 @@ class Members:
         return True
 
     def _reject(self, said: msg.Standing, reason: Reason) -> None:
-        final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET.code)
+        final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
         self._tell_refused(said.learner, said.process, said.incarnation, reason, final)
         self.out.refuse(said.learner, reason.code, reason.sentence)
 
@@ -372,43 +279,21 @@ class Members:
         old = state.roster.members.get(name)
         if old is not None and old.incarnation < incarnation:
             self._replace(old, process)
-        plan_before = state.sites[name].plan if name in state.sites else None
-        length_before = state.length.total(self.run)
-        is_new, had_shares = name not in state.processes, bool(shares.sharing(state, self.run))
-        is_new_process = state.processes.get(name) != process
+        length_before = self._workload.length()
         self.out.apply(record.kind, fields)
         member = state.roster.current(name, incarnation)
         if member is None:  # another process was faster
             reason = Reason(REPLACED, f"a newer process has joined as {name}")
             self._tell_refused(name, process, 0, reason)
             return
-        place = f", replacing {member.in_place_of}" if member.in_place_of else ""
-        self.out.note("joined", f"{name} joined{place}")
+        self.out.note("joined", f"{name} joined")
         self._let_in(member)
-
-        # Its config and its data may change the run.
-        length = state.length.total(self.run)
-        if length != length_before:
-            steps = state.length.in_config_steps(length, self.run)
-            self.out.note("length", f"with {name}'s config and data, the run has {steps:,} steps")
-        if length > length_before and state.phase == ENDED:
+        if state.phase == ENDED and self._workload.length() > length_before:
             self._phases.reopen(f"{name}'s config has become longer")
-        if shares.sharing(state, self.run) and not had_shares:
-            self.out.note("non-iid", shares.choice(state, self.run))
-        is_expected = is_new and not member.in_place_of and state.num_joined <= self.settings.M
-        if is_expected and shares.are_in_force(state, self.run):
-            self._rounds.make_up_for_shares(state.non_iid_why)
-        if member.plan is not None:
-            self._warn_about_config(member, member.plan, plan_before)
-
+        for warned, warning in self._workload.on_join(member, self.out).items():
+            state.roster.members[warned].warning = warning
         if state.phase == SUSPENDED:  # since it asked to join
             self.suspended()
-
-        # In time for its first step.
-        if is_new_process and state.phase != ENDED:
-            loops.began(state, self.settings, self.run, member, self.out)
-        loops.update(state, self.settings, self.run, self.out)
-        scaling.update(state, self.settings, self.run, self.out)
 
     def _replace(self, old: Member, process: str) -> None:
         """End a life, because another process has joined under its name."""
@@ -416,39 +301,11 @@ class Members:
             # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
-            self._end_leases(old, with_ordered=True)
+            self._workload.finish_data(old, with_ordered=True, out=self.out)
         self.state.rivals.pop(old.name, None)
         reason = self._end(old, REPLACED, f"process {process} joined under its name")
         self._tell_refused(old.name, old.process, old.incarnation, reason)
         self.out.add(fx.Close(old.name, old.process, reason))
-
-    def _end_leases(self, member: Member, with_ordered: bool = False) -> None:
-        """End the leases whose work is in every fragment, or will be after the ordered merges."""
-        book, life, steps = self.state.leases, member.incarnation, []
-        if not book.held_by(life):
-            return
-        for fragment in self.state.fragments:
-            merging = fragment.merge.terms if fragment.merge and with_ordered else ()
-            at_steps = [
-                term.pseudo_gradient.at_step
-                for term in merging
-                if term.pseudo_gradient.id.incarnation == life
-            ]
-            steps.append(max([member.through_steps.get(fragment.number, 0), *at_steps]))
-        for lease in book.merged_by(life, min(steps)):
-            reason = Reason("read", f"lease {lease.number} is merged into every fragment")
-            self.out.record("read", fields_of(lease), reason, wait=False)
-
-    def _warn_about_config(self, member: Member, plan: Plan, before: Plan | None) -> None:
-        """Warn if a new member's config differs from the other sites', or from its earlier one."""
-        disagreement = self.state.disagreement()
-        change = difference({"now": plan.job, "before": before.job}) if before else ""
-        if disagreement:
-            for anybody in self.state.roster.everybody():
-                anybody.warning = disagreement
-        elif change:
-            member.warning = f"its config has changed: {change}"
-        self.out.notify(self.state.roster.members)
 
     def _let_in(self, member: Member) -> None:
         """Tell a process that it has joined. It may have been told before."""
@@ -471,7 +328,7 @@ class Members:
             self.out.note("back", f"{member.name} is back")
         if not self.state.roster.is_anybody_here:
             # Everybody was away. That time doesn't count against anyone.
-            self.state.held_since_s = NEVER
+            self._workload.on_reconnect()
             members = self.state.roster.members.values()
             silent_s = self.state.now_s - max(other.since_s for other in members)
             for other in members:
@@ -511,81 +368,29 @@ class Members:
         why = member.said.leaving
         if member.name in self.state.guests:  # or it could pass for Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
-        # Non-IID data is still needed, even if its site thinks that it is done.
-        has_share = shares.are_in_force(self.state, self.run) and member.name in self.state.sites
-        is_missed = not member.said.is_done or (has_share and self.state.phase == TRAINING)
-        self._depart(member, LEFT, why, self.state.now_s, missing=why if is_missed else "")
-        if member.said.is_done and self.state.length.ends_with_loops(self.run):
-            self._record_end(member.name, self._steps_due_of(member), is_confirmed=False)
+        self._depart(member, LEFT, why, self.state.now_s, missing=why)
+        if member.said.is_done:
+            sent = min(unmerged.sent_step(member, fragment) for fragment in self.state.fragments)
+            self._workload.on_loop_end(member, max(0, member.step - sent), self.out)
         self._life_ends_later(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
         if not self.state.has_trusted(staying):  # there won't be another round
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
 
-    def _steps_due_of(self, member: Member) -> int:
-        """A script may overwrite its weights after its loop, as with an EMA, and then can't send
-        its last round. If only the loop's end shows its length, that round isn't part of it.
-        """
-        if member.plan is not None and member.plan.job.total_steps:
-            return member.own_steps
-        sent = min(progress.sent_step(member, fragment) for fragment in self.state.fragments)
-        return member.own_steps - min(max(0, member.step - sent), self.settings.H)
-
-    def finished(self, name: str, steps: int) -> None:
+    def finished(self, event: ev.Finished) -> None:
         """A site's loop has ended by itself, and not by an error."""
-        state, member = self.state, self.state.roster.present(name)
+        name, member = event.learner, self.state.roster.present(event.learner)
         if member is not None and member.state != AWAY:  # its goodbye may be on its way
             self.out.refuse(name, "still_here", f"{name} hasn't left the run yet")
             return
-        if member is not None and state.phase != ENDED:  # its goodbye was lost
+        if member is not None and self.state.phase != ENDED:  # its goodbye was lost
             self._lose(member, "its loop has ended")
-        self._record_end(name, steps, is_confirmed=True)
-
-    def _record_end(self, name: str, steps: int, is_confirmed: bool) -> None:
-        state, seat = self.state, self.state.seats.of(name)
-        if seat is None or name not in state.sites or state.phase not in (INITIAL, TRAINING):
-            return
-        has_same_end = seat.end is None or seat.end.is_confirmed or not is_confirmed
-        if state.sites[name].has_finished and has_same_end:
-            return
-        if not state.length.ends_with_loops(self.run):
-            end = LoopEnd(0.0, 0, self._is_early(seat.plan, steps), is_confirmed=True)
-        else:
-            end = loops.end_of(state, name, steps, is_confirmed)
-            # A seat's first end says how long its loop is, unless this one shows it to be early.
-            if seat.end is not None and (end.is_early or not seat.end.is_early):
-                end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
-        fields = {"learner": name, "end": json.dumps(asdict(end))}
-        if shares.are_in_force(state, self.run):
-            fields["is_needed"] = "yes"
-        self.out.record("finished", fields, Reason("finished", f"{name}'s loop has ended"), False)
-
-    def _is_early(self, plan: Plan, steps: int) -> bool:
-        """Whether a trainer has decided to stop, as with early stopping. A loop that has only run
-        out of steps hasn't. Nor has a trainer that saw no gain because the model was held.
-        """
-        own_lengths = plan.job.total_steps, plan.assignment.steps
-        has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
-        is_held = any(map(self._holds_model, shares.absent(self.state, self.settings, self.run)))
-        return all(own_lengths) and not (plan.job.ends_itself or has_run_out or is_held)
-
-    def _holds_model(self, absent: str) -> bool:
-        """Sites that stop early together don't hold the model for each other."""
-        missing, seat = self.state.missing.get(absent), self.state.seats.of(absent)
-        has_ended = missing is not None and missing.is_done and not missing.has_given_up
-        return not has_ended or (
-            seat is not None and seat.end is not None and not seat.end.is_early
-        )
+        self._workload.on_command(event, member is not None, self.out)
 
     def listed(self, event: ev.Listed) -> None:
         """`atoll up` is starting these sites."""
-        fields = {"sites": " ".join(event.sites)}
-        if event.has_own_data:
-            fields["has_own_data"] = "yes"
-        if spare := loops.spare(self.state, self.settings, self.run, event.sites):
-            fields["spare"] = " ".join(spare)
-        self.out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
+        self._workload.on_command(event, was_member=False, out=self.out)
         self._phases.resume(may_have_ended=event.continues)
 
     def _lose(self, member: Member, why: str) -> None:
@@ -600,8 +405,8 @@ class Members:
             self.release_settled()
 
     def _depart(self, member: Member, code: str, why: str, since_s: float, missing: str) -> None:
-        """End a life without starting a new one. If the site is expected back, `missing` says why
-        it is missing.
+        """End a life without starting a new one. If the site is expected back, the status shows
+        `missing` as the reason.
         """
         reason = self._end(member, code, why)
         if code == LOST:
@@ -611,54 +416,34 @@ class Members:
             "incarnation": str(member.incarnation),
             "code": code,
             "tokens": str(member.tokens),
-            "missing": missing,
-            "since_s": str(since_s),
-            "heir": self._heir_of(member, since_s) if code == LOST else "",
             "step": str(member.step),
         }
-        if code == LEFT and member.said.is_done:
-            fields["is_done"] = "yes"
+        fields |= self._workload.on_departure(member, code == LEFT, missing, since_s, self.out)
         self.out.record("departed", fields, reason, wait=False)
         if code == LEFT:
-            progress.recount(self.state, self.settings, self.run, member)
+            self._rounds.count_unmerged(member)
         self._rounds.recount()
         self._rounds.close_and_call()
 
-    def _heir_of(self, lost: Member, since_s: float) -> str:
-        """The site that replaces a lost one, if any: a new site that joined while it was away."""
-        for candidate in self.state.roster.everybody():
-            is_free = candidate.came_s > since_s and not candidate.in_place_of
-            if is_free and self.state.may_replace(candidate.name, lost.name):
-                self.out.note("heir", f"{candidate.name} replaces {lost.name}")
-                return candidate.name
-        return ""
-
-    def retire(self, name: str) -> None:
+    def retire(self, event: ev.RetireAsked) -> None:
         """Stop expecting a site that is away or missing."""
-        state, member = self.state, self.state.roster.present(name)
+        name, member = event.learner, self.state.roster.present(event.learner)
         if member is not None and member.state != AWAY:
             text = f"{name} is still connected: stop it first, or throw it out with --revoke"
             self.out.refuse(name, "still_here", text)
-        elif member is None and name not in state.missing and not state.seats.of(name):
-            who = ", ".join([*state.missing, *state.roster.names(AWAY)]) or "nobody"
-            self.out.refuse(
-                name, "not_missing", f"no missing site is named {name!r}. Missing: {who}"
-            )
-        else:
-            why = "it was retired"
-            if member is not None:
-                self._depart(member, LOST, why, member.since_s, missing=why)
-            self.out.record("retired", {"learner": name}, Reason("retired", why), wait=True)
+            return
+        if member is not None:
+            self._depart(member, LOST, RETIRED, member.since_s, missing=RETIRED)
+        self._workload.on_command(event, member is not None, self.out)
 
-    def gave_up(self, name: str) -> None:
+    def gave_up(self, event: ev.GaveUp) -> None:
         """A site stays missing, but isn't expected back."""
-        state, member = self.state, self.state.roster.present(name)
+        state, member = self.state, self.state.roster.present(event.learner)
         if state.phase in (ENDED, SUSPENDED):
             return
         if member is not None:
             self._depart(member, LOST, GAVE_UP, state.now_s, missing=GAVE_UP)
-        fields = {"learner": name, "since_s": str(state.now_s)}
-        self.out.record("gave_up", fields, Reason("gave_up", GAVE_UP), wait=False)
+        self._workload.on_command(event, member is not None, self.out)
 
     def _end(self, member: Member, code: str, why: str) -> Reason:
         """End a life. Its work is dropped, unless the learner left on purpose."""
@@ -675,9 +460,10 @@ class Members:
         """End the leases that are done. Forget learners that have left, and have no work here."""
         state = self.state
         for member in state.roster.members.values():
-            self._end_leases(member)
+            self._workload.finish_data(member, with_ordered=False, out=self.out)
         for name in state.roster.names(LEFT):
             if not any(fragment.pseudo_gradients_of(name) for fragment in state.fragments):
+                self._workload.on_forget(state.roster.members[name])
                 state.forget(state.roster.members[name])
 
     def end_lives(self) -> None:
@@ -697,7 +483,7 @@ class Members:
                 continue  # it came back and went away again, so it has a later heap entry
             if member.state == LEFT:
                 # Its remaining work is still waiting for a merge, but others may have its data now.
-                state.leases.give_back(incarnation)
+                self._workload.free_data(member)
             elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
                 self._lose(member, f"it was away for {max_away_s:g} s")
             elif member.state == AWAY:
@@ -707,16 +493,10 @@ class Members:
         """The syncer restarted: everybody is away, and gets the full `max_away_s`."""
         self.state.life_ends.clear()
         self.state.asking.clear()
-        self.state.unmerged = 0.0
         for member in self.state.roster.members.values():
-            member.unmerged = 0.0
             member.began_s = -NEVER  # we don't know how long the syncer was down
-            member.timed_s = NEVER
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True
             self._life_ends_later(member, self.state.now_s)
-        lives = {member.incarnation for member in self.state.roster.members.values()}
-        for incarnation in list(self.state.leases.by_life):
-            if incarnation not in lives:
-                self.state.leases.give_back(incarnation)
+        self._workload.on_restart()

@@ -35,13 +35,12 @@ from __future__ import annotations
 from atoll.core import messages as msg
 from atoll.core.method import ending, guests
 from atoll.core.method.admission import refusal
+from atoll.core.method.interface import Workload
+from atoll.core.method.intervals import link_warnings
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method.state import Fragment, MethodState
 from atoll.core.reasons import Reason
-from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import link_warnings
-from atoll.core.workload import learning_rate as scaling
-from atoll.core.workload import loops, progress, slices
+from atoll.core.settings import ProtocolSettings
 
 LONGEST_SENTENCE = 1000
 """Sentences are truncated to this length. A learner might refuse a message with a longer one, and
@@ -50,7 +49,7 @@ since fates are repeated, it would then refuse every later message too.
 
 
 def news_for(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+    state: MethodState, settings: ProtocolSettings, workload: Workload, member: Member
 ) -> msg.News:
     """Everything that this learner hasn't heard yet."""
     heard = member.heard(state.epoch)
@@ -72,11 +71,11 @@ def news_for(
         incarnation=member.incarnation,
         phase=state.phase,
         why=state.why,
-        run=progress_for(state, settings, run, member),
+        run=workload.orders_for(member),
         initialise=state.is_asked_for_initial(member),
         fragments=tuple(fragments),
         fates=fates,
-        warning=warning or loops.warning_for(state, run, member),
+        warning=warning or workload.warning_for(member),
         initial_digest=state.initial_digest,
         is_too_slow=member.name in state.interval.too_slow,
         coding=state.interval.up_coding(member.name),
@@ -84,7 +83,7 @@ def news_for(
 
 
 def refusal_for(
-    state: SyncerState, name: str, process: str, life: int, reason: Reason, final: bool
+    state: MethodState, name: str, process: str, life: int, reason: Reason, final: bool
 ) -> msg.News:
     """The news for a process that doesn't take part."""
     return msg.News(
@@ -100,41 +99,8 @@ def refusal_for(
     )
 
 
-def progress_for(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
-) -> msg.RunProgress:
-    """What this learner is told about the run."""
-    skipped, length = state.length.skipped(run), state.length.total(run)
-    site, book = state.sites.get(member.name), state.leases
-    seat = site.seat if site else member.incarnation
-    lease_items = book.size and book.size * book.span_for(member.plan)
-    stretches = loops.stretches_for(state, run, member)
-    return msg.RunProgress(
-        merged=state.length.in_config_steps(skipped + min(state.spent, length), run),
-        budget=max(1, state.length.in_config_steps(skipped + length, run)),
-        in_steps=run.unit == "steps",
-        sync_interval=state.needed_steps,
-        done=state.done,
-        done_step=member.step + member.said.steps_ahead if member.step else 0,
-        step_share=progress.step_share(state, run, member),
-        must_stop=progress.must_stop(state, member),
-        scaling=scaling.of_member(state, settings, run, member),
-        part=member.part,
-        stretches=stretches,
-        position=slices.position_of(state, seat) if stretches else 0,
-        seat=seat,
-        stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
-        added_at=tuple(state.seats.added_at),
-        lease_items=min(book.items, lease_items) if state.has_leases_for(member, run) else 0,
-        leases=book.to_read(member.incarnation),
-        skipped=state.length.in_config_steps(skipped, run),
-        adds_up=state.length.adds_up and not run.budget,
-        extent=state.extent,
-    )
-
-
 def _fragment_news(
-    state: SyncerState, fragment: Fragment, member: Member, settings: ProtocolSettings
+    state: MethodState, fragment: Fragment, member: Member, settings: ProtocolSettings
 ) -> msg.FragmentNews:
     merged_number, merged_in = 0, -1
     call, tau = 0, 1
@@ -151,7 +117,7 @@ def _fragment_news(
 
 
 def fates_of(
-    state: SyncerState, settings: ProtocolSettings, member: Member
+    state: MethodState, settings: ProtocolSettings, member: Member
 ) -> tuple[msg.Fate, ...]:
     """The fates of the pseudo-gradients in the learner's report that won't be merged, or must be
     resent.

@@ -1,7 +1,7 @@
 """The phases of a run, from version 0 to its end.
 
     initialising   nothing is merged until version 0 of every fragment is on disk
-    training       until the run's data is trained, or something else ends it (`verdict.py`)
+    training       until the data is trained, or something else ends it (`workload/verdict.py`)
     finishing      the sites stop, and send their remaining work (`ending.py`)
     ended          the run is complete or incomplete
     suspended      the sites are sent home. The run goes on when the user starts them again
@@ -26,11 +26,9 @@ first, and sites with like links share the work. They all train meanwhile (`lear
 from __future__ import annotations
 
 from atoll.core.events import NEVER
-from atoll.core.method.roster import AWAY, LIVE
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import FINISHING, INITIAL, TRAINING, Stop
 from atoll.core.reasons import ENDED, SUSPENDED, Reason
-from atoll.core.workload import progress, verdict
+from atoll.core.states import AWAY, FINISHING, INITIAL, LIVE, TRAINING, Stop
 
 RETURN_S = 10.0
 """How long a restarted syncer waits for all learners before it asks one for version 0."""
@@ -48,24 +46,21 @@ class Phases:
     """Moves the run from phase to phase."""
 
     def __init__(self, rounds: Rounds):
-        self.settings = rounds.settings
         self.run = rounds.run
         self.state = rounds.state
         self.out = rounds.out
+        self._workload = rounds.workload
         self._rounds = rounds
 
     def advance(self) -> None:
         """After every event: start the next phase, or ask for version 0, if it is time."""
         state, fragments = self.state, self.state.fragments
-        was_trained, resting = state.is_trained, state.resting
-        progress.update(state, self.settings, self.run)
-        if (state.is_trained, state.resting) != (was_trained, resting):
-            self.out.notify(state.roster.members)
+        self._workload.update_progress(self.out)
         self._go_on_if_resumed()
         if state.proposed or state.phase == ENDED:
             return
         if state.phase in (INITIAL, TRAINING) and state.stop is None:
-            stop = verdict.why_stop(state, self.settings, self.run)
+            stop = self._workload.why_stop()
             # A short run may be trained before its version 0 is saved.
             is_early = state.phase == INITIAL and stop is not None and stop.cause == "trained"
             state.stop = None if is_early else stop
@@ -94,12 +89,12 @@ class Phases:
     def _end(self) -> None:
         """Nothing is left to merge, so the count decides."""
         state = self.state
-        found = verdict.judge(state, self.settings, self.run)
+        assert state.stop is not None, "a run only ends for a reason"
+        found = self._workload.judge(state.stop, may_retry=state.spent > state.retried_at)
         if found is None:
             state.retried_at = state.spent
             self.reopen("work was lost at the end of the run, so the sites make up for it")
             return
-        assert state.stop is not None
         phase = SUSPENDED if found.outcome == "suspended" else ENDED
         self._propose(phase, found.why, cause=state.stop.cause, outcome=found.outcome)
 
@@ -107,7 +102,7 @@ class Phases:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
         assert phase in NEXT_PHASES[self.state.phase], f"{self.state.phase} leads to no {phase}"
         self.state.proposed = phase
-        fields = {"phase": phase, "why": why, "budget": str(self.state.length.total(self.run))}
+        fields = {"phase": phase, "why": why, "budget": str(self._workload.length())}
         if self.state.phase == INITIAL:
             fields["initialiser"] = self.state.initialiser
         self.out.record("phase", fields | facts, Reason(phase if wait else "reopened", why), wait)
@@ -166,13 +161,13 @@ class Phases:
         state.initialiser, state.restarted_s = "", state.now_s
         if state.phase in (FINISHING, ENDED) and state.stop is None:  # Atoll 0.6 only logged why
             state.stop = Stop("stopped", state.why)
-            if state.phase == ENDED and (found := verdict.judge(state, self.settings, self.run)):
+            if state.phase == ENDED and (found := self._workload.judge(state.stop, False)):
                 state.outcome = found.outcome
-        is_longer = self.run.budget > 0 and state.length.total(self.run) > state.budget
+        is_longer = self.run.budget > 0 and self._workload.length() > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
             self.reopen(f"the budget was raised to {new}")
-        state.finishing_s, state.idle_since_s = state.now_s, NEVER
+        state.finishing_s = state.now_s
 
     # ------------------------------------------------------------ version 0
 

@@ -15,28 +15,12 @@ from __future__ import annotations
 
 import heapq
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from atoll.core.events import NEVER
-from atoll.core.job import WHOLE, BatchSlice
 from atoll.core.messages import Standing
-from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
-
-LIVE = "live"
-BUSY = "busy"
-AWAY = "away"
-LEFT = "left"
-
-
-class Reached(NamedTuple):
-    """How far a plain loop had come at one of its steps. See `Sliced` for the fields."""
-
-    step: int
-    whole_steps: float
-    seat: int
-    position: int
+from atoll.core.states import AWAY, BUSY, LEFT, LIVE
 
 
 @dataclass(slots=True)
@@ -78,15 +62,10 @@ class Member:
     """When the site first joined; 0 if it has dropped out since."""
     merged_s: float = 0.0
     """When its work was last merged or when it last became live, whichever is later."""
-    plan: Plan | None = None
-    training: str = ""
-    """What it said about its training: a code from `core/scaling.py`."""
     warning: str = ""
     """What is wrong with its work, for the people at that site."""
     outliers: int = 0
     """How many of its latest pseudo-gradients in a row disagreed with the others' work."""
-    in_place_of: str = ""
-    """The missing site that it replaces, see `state.py`."""
     was_away: bool = False
     began_s: float = -NEVER
     """When this life began; minus infinity after a syncer restart."""
@@ -98,21 +77,6 @@ class Member:
     """The tokens of its merged pseudo-gradients, added up over all fragments."""
     through_steps: dict[int, int] = field(default_factory=dict)
     """Like `through`, in steps."""
-    counts: float = 1.0
-    """The part of its last merged pseudo-gradient that counted, see `shares.py`."""
-    unmerged: float = 0.0
-    """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
-    part: BatchSlice = WHOLE
-    """Its slice of the next batches, see `slices.py`."""
-    timed_step: int = 2
-    timed_s: float = NEVER
-    """From which step, and since when, its steps with that slice are timed."""
-    reached: list[Reached] = field(default_factory=list)
-    """One for each report of a plain loop whose steps may still be merged."""
-    samples: dict[int, str] = field(default_factory=dict)
-    """The checksums of its inputs, see `check.py`."""
-    seated_step: int = 0
-    """Its step when its row in a stream was last recorded, see `seats.py`."""
 
     @property
     def has_stopped(self) -> bool:

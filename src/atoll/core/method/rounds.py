@@ -33,28 +33,24 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.arithmetic import median, smooth
 from atoll.core.backoff import next_pause_s
+from atoll.core.bounded import capped_sum
 from atoll.core.events import NEVER
 from atoll.core.ids import Mark, PseudoGradient
 from atoll.core.messages import WANTED
-from atoll.core.method import ending, guests, timing
+from atoll.core.method import ending, guests, timing, unmerged
 from atoll.core.method.admission import refusal
+from atoll.core.method.interface import Weighed, Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.news import fates_of
 from atoll.core.method.quorum import ABANDONED, THIN, Round
-from atoll.core.method.roster import LIVE, Member
-from atoll.core.method.state import FINISHING, TRAINING, Fragment, SyncerState
-from atoll.core.method.weights import (
-    capped_sum,
-    usual_step,
-    weight_of,
-    why_implausible,
-    with_room_left,
-)
+from atoll.core.method.roster import Member
+from atoll.core.method.state import Fragment, MethodState
+from atoll.core.method.weights import usual_step, weight_of, why_implausible, with_room_left
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import OUTLIER, sentence
-from atoll.core.syncer.status import awaited
-from atoll.core.workload import ledger, loops, progress, shares
+from atoll.core.states import FINISHING, LIVE, TRAINING
+from atoll.core.troubles import OUTLIER, sentence
+from atoll.core.wording import enumerated
 
 CALLS_REMEMBERED = 8
 """Call times to keep. A pseudo-gradient that is several rounds late still shows how long its
@@ -94,11 +90,17 @@ class Rounds:
     """Opens and closes the rounds of all fragments, and keeps track of what was merged."""
 
     def __init__(
-        self, settings: ProtocolSettings, run: RunSettings, state: SyncerState, out: Journal
+        self,
+        settings: ProtocolSettings,
+        run: RunSettings,
+        state: MethodState,
+        workload: Workload,
+        out: Journal,
     ):
         self.settings = settings
         self.run = run
         self.state = state
+        self.workload = workload
         self.out = out
 
     @property
@@ -172,7 +174,12 @@ class Rounds:
         if is_live and member.step > 0:
             self._call_late(member)
         self.recount(member)
-        progress.recount(self.state, self.settings, self.run, member)
+        self.count_unmerged(member)
+
+    def count_unmerged(self, member: Member) -> None:
+        """Tell the workload how much of a learner's work is still expected to be merged."""
+        amounts = unmerged.amounts(self.state, self.settings, self.run, member)
+        self.workload.on_unmerged(member, amounts)
 
     def _call_late(self, member: Member) -> None:
         """Add a learner to the open rounds that began without it, and are short of learners."""
@@ -330,7 +337,7 @@ class Rounds:
         fragment.round = None
         fragment.fallback.update(round.arrived)
         self.state.tally.abandoned += 1
-        missing = f"; missing: {awaited(round)}" if round.missing else ""
+        missing = f"; missing: {enumerated(sorted(round.missing))}" if round.missing else ""
         self.out.note(reason.code, reason.sentence + missing)
 
     def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
@@ -342,21 +349,20 @@ class Rounds:
         self._tally_round(round, pseudo_gradients)
         counted = guests.counted(self.state, fragment, pseudo_gradients)
         terms = guests.terms(self.state, self.settings, fragment, pseudo_gradients, counted)
-        if shares.sharing(self.state, self.run):
-            scaled, leads = shares.counted(self.state, self.settings, self.run, fragment, terms)
-        else:
-            scaled = with_room_left(terms, self._weight_to_come(fragment, pseudo_gradients))
-            leads = ()
-        scaled, tokens, spent = self._credited(fragment, counted, scaled)
+        weighed = self.workload.weigh(fragment, terms)
+        if weighed is None:
+            weight_to_come = self._weight_to_come(fragment, pseudo_gradients)
+            weighed = Weighed(with_room_left(terms, weight_to_come), leads=())
+        credited, tokens, spent = self._credited(fragment, counted, weighed.terms)
         fragment.merge = fx.Merge(
             fragment=fragment.number,
             version=fragment.version + 1,
             round=round.number,
-            terms=scaled,
+            terms=credited,
             merged_tokens=tokens,
             reason=reason,
             spent=spent,
-            leads=leads,
+            leads=weighed.leads,
             coding=self.state.interval.down_coding,
         )
         self.out.add(fragment.merge)
@@ -405,10 +411,9 @@ class Rounds:
             if term.counts:
                 tokens = capped_sum(tokens, num_tokens)
             credit = None
-            if name in self.state.sites and name not in self.state.guests:
-                credit = loops.credit_for(self.state, member, pseudo_gradient)
-                work = term.counts * (credit.work if self.run.unit == "steps" else num_tokens)
-                credit, spent = replace(credit, work=work), capped_sum(spent, round(work))
+            if name in self.state.clocks and name not in self.state.guests:
+                credit = self.workload.credit(term, num_tokens)
+                spent = capped_sum(spent, round(credit.work))
             credited.append(replace(term, credit=credit))
         return tuple(credited), tokens, spent
 
@@ -478,7 +483,7 @@ class Rounds:
         self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
         self.state.is_new_model = event.is_new_model
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
-        self._apply(merge, event.digest)
+        self._apply(merge, event.digest, is_recovered=False)
         for term in merge.terms:
             member = self.state.roster.present(term.learner)
             if member is None:
@@ -488,41 +493,17 @@ class Rounds:
                 member.step_tokens = 0.0  # cap its token claims again (`_credited`)
             needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
             member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
-        self._watch_shares(merge, event)
+        self.workload.on_cosines(merge, event.cosines, self.out)
         self._publish(fragment)
         self._drop_outdated(fragment)
         for term in merge.terms:
             member = self.state.roster.members.get(term.learner)
             if member is not None:
-                progress.recount(self.state, self.settings, self.run, member)
+                self.count_unmerged(member)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
         members = self.state.roster.members
         fragment.marks = {name: mark for name, mark in fragment.marks.items() if name in members}
         self.call_due()
-
-    def _watch_shares(self, merge: fx.Merge, event: ev.Merged) -> None:
-        """Look for signs of non-IID data, and note since when the model has been held."""
-        state, run = self.state, self.run
-        if shares.is_open(state, run):
-            sign = shares.watch(state, run, event.cosines)
-            if sign:
-                self.make_up_for_shares(sign)
-                self.out.note("non-iid", shares.choice(state, run))
-        is_held = not any(term.counts for term in merge.terms if not term.is_guest)
-        state.held_since_s = min(state.held_since_s, self._now) if is_held else NEVER
-
-    def make_up_for_shares(self, why: str) -> None:
-        """Record why the data is non-IID, and lengthen the run if some of it is behind."""
-        state, before = self.state, self.state.length.total(self.run)
-        extra = shares.extra(state, self.settings, self.run)
-        if (why, extra) != (state.non_iid_why, state.length.extra):
-            fields = {"why": why, "extra": str(extra)}
-            self.out.record("non-iid", fields, Reason("non-iid", why), wait=False)
-        length = state.length.total(self.run)
-        if length != before:
-            shown = f"{state.length.in_config_steps(length, self.run):,} {self.run.unit}"
-            text = f"so that all data gets its share, the run now has {shown}"
-            self.out.note("length", text)
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
         """A merge failed. Try again later, unless these pseudo-gradients can't be merged."""
@@ -555,7 +536,7 @@ class Rounds:
             return None
         return merge
 
-    def _apply(self, merge: fx.Merge, digest: str) -> None:
+    def _apply(self, merge: fx.Merge, digest: str, is_recovered: bool) -> None:
         """A version is on disk: note which work it contains."""
         fragment, tally = self.state.fragments[merge.fragment], self.state.tally
         assert merge.version == fragment.version + 1, "versions rise by one"
@@ -566,12 +547,13 @@ class Rounds:
         fragments, over_fragments = self.state.fragments, self.run.over_fragments
         self.state.merged = over_fragments([other.merged_tokens for other in fragments])
         self.state.spent = over_fragments([other.spent for other in fragments])
-        shares.tally(self.state, self.run, merge, spent_before)
-        ledger.tally(self.state, self.run, merge, spent_before)
+        self.workload.on_version(merge, spent_before, is_recovered)
         for term in merge.terms:
             pseudo_gradient = term.pseudo_gradient
             name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation
             fragment.marks[name] = Mark(incarnation, pseudo_gradient.id.number, merge.version)
+            if name in self.state.clocks:  # also while merging is paused, which has its own limit
+                self.state.clocks[name].unmerged_s = 0.0
             member = self.state.roster.members.get(name)
             if member is not None and member.incarnation == incarnation:
                 assert pseudo_gradient.end_token > member.through[fragment.number], (
@@ -579,7 +561,6 @@ class Rounds:
                 )
                 member.through[fragment.number] = pseudo_gradient.end_token
                 member.through_steps[fragment.number] = pseudo_gradient.at_step
-                member.counts = term.counts
                 member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
                 member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
                 member.merged_s = self._now
@@ -591,11 +572,19 @@ class Rounds:
 
     # ------------------------------------------------------------ published
 
-    def initial_stored(self, fragment: Fragment, digest: str) -> None:
-        """Version 0 is on disk."""
+    def initial_stored(self, event: ev.InitialStored) -> None:
+        """Version 0 of a fragment is on disk."""
+        state, fragment = self.state, self.state.fragment(event.fragment)
+        if fragment is None:
+            self.out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
+            return
         if fragment.version < 0:
-            fragment.version, fragment.digest = 0, digest
+            fragment.version, fragment.digest = 0, event.digest
             self._publish(fragment)
+        for clocks in state.clocks.values():
+            clocks.unmerged_s = 0.0
+        if state.initialise_at_s < NEVER:  # more time for the other fragments
+            state.initialise_at_s = state.now_s + self.run.fragment_s
 
     def _publish(self, fragment: Fragment) -> None:
         fragment.published_s = self._now
@@ -714,11 +703,7 @@ class Rounds:
         fragment = self.state.fragments[merge.fragment]
         if merge.version <= fragment.version:
             return
-        self._apply(merge, event.digest)
-        for term in merge.terms:
-            member = self.state.roster.current(term.learner, term.pseudo_gradient.id.incarnation)
-            if member is not None and term.credit is not None:
-                loops.recall(member, term.pseudo_gradient.at_step, term.credit)
+        self._apply(merge, event.digest, is_recovered=True)
         if merge.is_rollback:
             self.state.rolled_back()
         if merge.version > 0:

@@ -23,14 +23,16 @@ A loop that hangs after its work has counted is `HUNG`, and its supervisor start
 
 from __future__ import annotations
 
-from atoll.core.events import NEVER
 from atoll.core.method import intervals
-from atoll.core.method.roster import AWAY, Member
-from atoll.core.method.state import INITIAL, SyncerState
+from atoll.core.method.interface import Workload
+from atoll.core.method.roster import Member
+from atoll.core.method.state import MethodState
 from atoll.core.method.timing import quorum_step_s
+from atoll.core.method.unmerged import MISSED_CALLS
 from atoll.core.reasons import HUNG, STALLED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.workload.progress import MISSED_CALLS
+from atoll.core.states import AWAY, INITIAL
+from atoll.core.wording import duration
 
 MOST_SKIPPED = 30
 """A scaler halves its scale whenever it skips a step. After so many, no scale is left to try."""
@@ -42,10 +44,14 @@ WHOLE_LIMIT, HALF_LIMIT = 1.0, 0.5
 
 
 def note_report(
-    state: SyncerState, settings: ProtocolSettings, member: Member, has_stepped: bool
+    state: MethodState,
+    settings: ProtocolSettings,
+    workload: Workload,
+    member: Member,
+    has_stepped: bool,
 ) -> None:
     """Move a trusted site's clocks."""
-    clocks, said = state.sites[member.name].clocks, member.said
+    clocks, said = state.clocks[member.name], member.said
     took_s = min(state.now_s - clocks.reported_s, settings.silence_s)
     clocks.reported_s = state.now_s
     # A loop whose steps are all skipped has forward passes too.
@@ -64,13 +70,13 @@ def note_report(
         clocks.idle_s += took_s
     # Work is only sent between two steps, so the time of one very long step doesn't count.
     is_between_steps = said.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
-    if member.step and is_between_steps and not _do_merges_wait(state, settings):
+    if member.step and is_between_steps and not _do_merges_wait(state, settings, workload):
         clocks.unmerged_s += took_s
 
 
-def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
+def _do_merges_wait(state: MethodState, settings: ProtocolSettings, workload: Workload) -> bool:
     """Whether merges wait for something that has a deadline of its own."""
-    if intervals.is_paused(state) or state.held_since_s != NEVER:
+    if intervals.is_paused(state) or workload.is_merging_paused():
         return True
     pausing = (
         site.said.busy or not site.step or site.has_stopped or site.state == AWAY
@@ -80,14 +86,15 @@ def _do_merges_wait(state: SyncerState, settings: ProtocolSettings) -> bool:
 
 
 def why_stalled(
-    state: SyncerState,
+    state: MethodState,
     settings: ProtocolSettings,
     run: RunSettings,
+    workload: Workload,
     member: Member,
     share: float = WHOLE_LIMIT,
 ) -> Reason | None:
     """Why to stop a trusted site, if one of its clocks has passed this share of its limit."""
-    name, clocks = member.name, state.sites[member.name].clocks
+    name, clocks = member.name, state.clocks[member.name]
     if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= share * run.patience_s:
         return None
     code, held_s = HUNG if member.merged_tokens else STALLED, max(run.max_held_s, run.patience_s)
@@ -108,7 +115,7 @@ def why_stalled(
     limit_s = run.patience_s + settings.H * missed_s + run.fragment_s
     if _is_merging(state, limit_s):  # so the rounds that the links need are of use
         limit_s += state.needed_steps * missed_s
-    elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run):
+    elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run, workload):
         return None  # no single site is to blame
     if steps_s and clocks.unmerged_s > share * limit_s:
         text = f"no work of {name} has been merged for {duration(clocks.unmerged_s)}"
@@ -116,31 +123,30 @@ def why_stalled(
     return None
 
 
-def _is_merging(state: SyncerState, within_s: float) -> bool:
+def _is_merging(state: MethodState, within_s: float) -> bool:
     """Whether any trusted site's work has been merged lately."""
     merged = (site for site in state.trusted() if site.merged_tokens and site.state != AWAY)
-    return any(state.sites[site.name].clocks.unmerged_s <= within_s for site in merged)
+    return any(state.clocks[site.name].unmerged_s <= within_s for site in merged)
 
 
-def is_hopeless(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
+def is_hopeless(
+    state: MethodState, settings: ProtocolSettings, run: RunSettings, workload: Workload
+) -> bool:
     """Whether no trusted site is doing well, or is expected back. Sites that have stalled together
     reach their limits one after another, so half of a limit is enough here.
     """
     for member in state.trusted():
-        if member.state == AWAY or not why_stalled(state, settings, run, member, HALF_LIMIT):
+        if member.state == AWAY or not why_stalled(
+            state, settings, run, workload, member, HALF_LIMIT
+        ):
             return False
-    return not state.has_trusted(state.expected_back(run.patience_s))
+    return not workload.expects_a_site_back()
 
 
-def long_pauses(state: SyncerState, run: RunSettings) -> list[str]:
+def long_pauses(state: MethodState, run: RunSettings) -> list[str]:
     """A warning for each site that shows life, but hasn't trained for very long."""
     return [
         f"{member.name} has been busy with {member.said.busy} for over {duration(run.max_held_s)}"
         for member in state.trusted()
-        if state.sites[member.name].clocks.busy_s > run.max_held_s
+        if state.clocks[member.name].busy_s > run.max_held_s
     ]
-
-
-def duration(seconds: float) -> str:
-    """A time, for people."""
-    return f"{seconds / 60:.0f} min" if seconds >= 100 else f"{seconds:.0f} s"

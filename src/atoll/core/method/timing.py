@@ -31,14 +31,14 @@ import math
 from atoll.core.arithmetic import median
 from atoll.core.method.quorum import Round
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method.state import Fragment, MethodState
 from atoll.core.settings import ProtocolSettings
 
 AWAITED_S = 600.0
 """How long after the newest site the next one is still expected, or its link may be measured."""
 
 
-def quorum_step_s(state: SyncerState, settings: ProtocolSettings) -> float:
+def quorum_step_s(state: MethodState, settings: ProtocolSettings) -> float:
     """Step time of the K-th fastest site, or 0 if unknown. H is counted in its steps."""
     times_s = sorted(member.step_s for member in state.trusted_live() if member.step_s > 0)
     return times_s[min(settings.quorum, len(times_s)) - 1] if times_s else 0.0
@@ -53,7 +53,7 @@ def interval_steps(settings: ProtocolSettings, fragment: Fragment, tau: int) -> 
     return max(settings.interval_steps(fragment.version), min(settings.H, 2 * tau))
 
 
-def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
+def next_call_s(state: MethodState, settings: ProtocolSettings) -> float:
     """When the sites will be free for the next call. The first one also gets the links measured."""
     if not state.schedule.num_calls:
         return 0.0
@@ -61,7 +61,7 @@ def next_call_s(state: SyncerState, settings: ProtocolSettings) -> float:
     return max(free_s, state.new_site_s + AWAITED_S) if state.measuring else free_s
 
 
-def new_round(state: SyncerState, settings: ProtocolSettings, number: int) -> Round:
+def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Round:
     """A round that begins now."""
     live, step_s = state.trusted_live(), quorum_step_s(state, settings)
     sync_s = state.merge_s + median([member.said.fetch_s for member in live])

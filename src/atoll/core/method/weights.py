@@ -34,6 +34,7 @@ from atoll.core.ids import PseudoGradient
 from atoll.core.method.roster import Member
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
+from atoll.core.troubles import MISCOUNTED
 
 MANY_ROUNDS = 6
 """Work that spans more rounds than this is scaled down. With this value, a syncer restart is too
@@ -42,8 +43,6 @@ measured (docs/decisions/rounds.md).
 """
 MIN_SHARE = 0.25
 """The lower limit for that scaling. Under "drop", `scale_of` may scale work down further."""
-BEYOND_COUNT = 1 << 62
-"""More tokens than anybody can train. Below this, weights stay finite."""
 BEYOND_TIME_S = 30 * 86400.0
 """No step or download takes this long. Longer times are refused."""
 MIN_STEP_S = 1e-9
@@ -52,7 +51,6 @@ MAX_PSEUDO_GRADIENTS = 16
 """The most pseudo-gradients per fragment that a report may list. A learner normally has one or two.
 The limit exists because each is checked after every event that concerns the learner.
 """
-MISCOUNTED = "miscounted"
 UNUSUAL = 64
 """How many times larger or faster than usual a learner's steps may be. This allows for eight GPUs
 versus one, or long texts versus short ones. Beyond that, the learner must have miscounted.
@@ -119,13 +117,6 @@ def why_implausible(
         )
         return Reason(MISCOUNTED, text)
     return None
-
-
-def capped_sum(count: int, tokens: int) -> int:
-    """The sum, capped at `BEYOND_COUNT`. A lone learner may claim 2**53 tokens per round, and a
-    count beyond 2**64 would crash the syncer.
-    """
-    return min(count + tokens, BEYOND_COUNT)
 
 
 def term_of(

@@ -1,7 +1,7 @@
 """Why a run is degraded, and what to do about it.
 
 The logs, `atoll watch`, `--json` and the run's page all show these sentences. To add a cause, add a
-sentence to `CAUSES`, and a line to `causes_of` that finds its sites.
+sentence to `core/troubles.py`, and a line to `causes_of` that finds its sites.
 """
 
 from __future__ import annotations
@@ -9,81 +9,32 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from atoll.core.method.roster import AWAY
-from atoll.core.method.state import LOST_LINK, RIVALRY_S, Missing, Rival, SyncerState
-from atoll.core.method.sync_interval import Speeds, SyncInterval
-from atoll.core.method.weights import MISCOUNTED
+from atoll.core.method.intervals import shown_links
+from atoll.core.method.state import LOST_LINK, RIVALRY_S, Rival
 from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
+from atoll.core.states import AWAY
+from atoll.core.syncer.state import SyncerState
+from atoll.core.troubles import (
+    ALL_MISSING,
+    ANOTHER_MODEL,
+    CAUSES,
+    DISPUTED,
+    LOSSY,
+    MISCOUNTED,
+    MISSING,
+    OUTLIER,
+    TOO_SLOW,
+    UNMERGED,
+    UNSENT,
+    sentence,
+)
+from atoll.core.workload.state import Missing
 
-DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
-UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"
-TOO_SLOW, ALL_MISSING = "too_slow", "all_missing"
-
-SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
-CAUSES = {
-    OLD_COPY: "{who} saw versions that this syncer doesn't have, so one of the two has an old copy "
-    "of the run. If it is the syncer, start it from the other copy. If the syncer's copy is the "
-    "one to keep, such as a restored backup, restart {who}",
-    DISPUTED: "more than one site is called {who}, and only the first one can join. Give each "
-    "its own name (--name, or atoll.join(name=...)), or stop the first one",
-    OUTLIER: "work from {who} is out of line with the rest, so almost none of it is merged. "
-    "Check the GPU, learning rate and data there. A guest with unusual data needs an invite with "
-    "`--role trusted`",
-    MISCOUNTED: "no work is being merged from {who}",
-    ANOTHER_MODEL: "can't join: {who}",
-    UNSENT: "no work is being merged from {who}, because its transfers are stuck. Unless the "
-    f"syncer reports trouble, large packets are being dropped, usually by {SMALL_MTU} there",
-    LOSSY: "the link to {who} is losing more than one packet in ten, so work arrives late or not "
-    "at all. Check the cable, Wi-Fi or VPN there",
-    TOO_SLOW: "the link of {who} is too slow to wait for, so little of its work may be merged. "
-    "Give it a faster link, or stop it",
-    UNMERGED: "little of the recent training of {who} has reached the model. See its log",
-    MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
-    "back: atoll remove RUN {first}",
-    ALL_MISSING: "missing {who}. Check the affected machines and their logs",
-}
-"""The message for each cause code, most important first."""
-TOLD = (UNSENT, LOSSY)
-"""Problems that only the learner itself can see. It reports them to the syncer."""
 RECONNECTS_S = 10.0
 """A site counts as missing only after this long, because every site is briefly away when the syncer
 restarts.
 """
 LONGEST_WHY = 200
-NAMED = 5
-"""A sentence names at most this many sites."""
-
-
-def sentence(code: str, sites: Mapping[str, str] | Sequence[str]) -> str:
-    """The message for a cause at these sites. If `sites` is a mapping, its values are shown."""
-    shown = list(sites.values() if isinstance(sites, Mapping) else sites)
-    return CAUSES[code].format(who=enumerated(shown), first=next(iter(sites)))
-
-
-def enumerated(names: Sequence[str]) -> str:
-    """The first few names, and how many more there are."""
-    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-    return ", ".join(names[:NAMED]) + more
-
-
-def shown_links(speeds: Speeds) -> dict[str, str]:
-    """Each of these sites, with the speed that it has and that it would need."""
-    return {
-        name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
-        for name, (has, needs) in speeds.items()
-    }
-
-
-def link_warnings(interval: SyncInterval) -> dict[str, str]:
-    """What is wrong with each site's link, if anything."""
-    links = shown_links(interval.too_slow)
-    return {name: sentence(TOO_SLOW, [link]) for name, link in links.items()}
-
-
-def shown_speed(mbit_s: float) -> str:
-    """A link's speed with two significant digits, which is as exact as it is measured."""
-    rounded = float(f"{mbit_s:.2g}")
-    return f"{rounded:,g} Mbit/s"
 
 
 def causes_of(
@@ -120,7 +71,7 @@ def causes_of(
     explained = {*too_slow, *unsent, *lossy}
     unmerged = _blamed_for(UNMERGED, blamed)
     is_sent_away = bool(state.stopped_why) or state.phase == SUSPENDED
-    has_finished = any(site.has_finished for site in state.sites.values())
+    has_finished = any(site.has_finished for site in state.workload.sites.values())
     is_anybody_left = not is_sent_away and (
         has_finished or any(each.state != AWAY for each in members)
     )
@@ -162,7 +113,7 @@ def _gone(state: SyncerState, now_s: float) -> dict[str, Missing]:
         for member in state.roster.everybody()
         if member.state == AWAY and now_s >= member.since_s + RECONNECTS_S
     }
-    return away | state.missing
+    return away | state.workload.missing
 
 
 def _blamed_for(code: str, blamed: Mapping[str, Reason]) -> dict[str, str]:

@@ -7,7 +7,7 @@ split into fragments, which are merged one at a time. Example: fragment 3 is at 
 and learners a and b take one step per second. Both have taken 8 steps since the last call of this
 fragment.
 
-     0.0 s  a reports step 40, so fragment 3 is due             `_on_report`, `Schedule.pick`
+     0.0 s  a reports step 40, so fragment 3 is due             `Reports.handle`, `Schedule.pick`
             call a and b: "copy fragment 3"                     `Rounds._call`, `_send_news`
      1.8 s  a's pseudo-gradient 17 arrives. Wait for b          `_arrived`, `Rounds.arrived`
      2.1 s  b's arrives too. All are in: close the round        `_close_if_over`, `_close`
@@ -18,27 +18,13 @@ fragment.
 Meanwhile a and b keep training, and other fragments are in other stages. `learner/core.py` shows
 this round from a's side.
 
-**The parts of the core**, each explained in its file:
-
-    rounds.py    rounds as above        with schedule.py (what is due), quorum.py (who is awaited),
-                                        admission.py (what is merged), weights.py (its weight)
-    timing.py    how long a round is    with intervals.py (what the links need)
-    members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
-                                        claims are trusted)
-    shares.py    whose data counts      with iid.py (whether the sites' data is IID)
-    scaling.py   the learning rate
-    phases.py    from start to end      with progress.py (how far it is), ending.py (the last work)
-    length.py    how long the run is    with loops.py (if plain loops decide that)
-    verdict.py   when and how it ends   with ledger.py (the count), stalls.py (sites that hang)
-    seats.py     who trains on what     with leases.py (batches), slices.py (slices of batches)
-    check.py     what the models received
-    news.py      what learners are told
-
-They share one state (`state.py`).
+**The core has two halves.** `method/` runs rounds like this one. `workload/` knows the user's job:
+its data, its length and its learning rate. This file only joins them, and passes each event on.
+`method/interface.py` is all that one half knows of the other.
 
 **Save first, then announce.** This applies to everything that others rely on: a version, a new
 life, a lease, a phase. Otherwise a syncer that is killed and restarted could publish a version 8
-that differs from the one that learners have installed. `journal.py` saves everything except
+that differs from the one that learners have installed. `Journal` saves everything except
 versions, which the driver writes when it carries out `Merge`. After a crash the driver restores the
 last snapshot, feeds in every later record as `RecordRecovered` or `MergeRecovered`, and then
 `Restarted`.
@@ -57,24 +43,21 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.events import NEVER
-from atoll.core.method import intervals, stalls
+from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.members import Members
 from atoll.core.method.news import news_for
 from atoll.core.method.phases import Phases
-from atoll.core.method.roster import AWAY, LIVE, Member
+from atoll.core.method.reports import Reports
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import FINISHING, Stop, SyncerState, check_restored, new_state
-from atoll.core.method.weights import BEYOND_COUNT, BEYOND_TIME_S, MAX_PSEUDO_GRADIENTS, MIN_STEP_S
-from atoll.core.reasons import ENDED, SUSPENDED, Reason
+from atoll.core.reasons import SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import AWAY, Stop
+from atoll.core.syncer.state import SyncerState, check_restored, new_state
 from atoll.core.syncer.status import CoreStatus, status_of
-from atoll.core.workload import learning_rate as scaling
-from atoll.core.workload import loops, progress, shares, verdict
-from atoll.core.workload.leases import MOST_AHEAD, fields_of
+from atoll.core.workload.workload import JobWorkload
 
 NEWS = Reason("news", "what it has not heard yet")
-MOST_STEPS_AHEAD = 2
 
 
 class SyncerCore:
@@ -93,10 +76,12 @@ class SyncerCore:
         self.settings = settings
         self.run = run
         self.state = state or new_state(settings, run, epoch)
-        self._out = out = Journal(settings, self.state)
-        self._rounds = Rounds(settings, run, self.state, out)
+        self._workload: Workload = JobWorkload(self.state.workload, settings, run)
+        self._out = Journal(settings, self.state, self._workload)
+        self._rounds = Rounds(settings, run, self.state, self._workload, self._out)
         self._phases = Phases(self._rounds)
         self._members = Members(self._rounds, self._phases)
+        self._reports = Reports(self._rounds, self._members)
 
     # ------------------------------------------------------------ the driver's side
 
@@ -122,7 +107,7 @@ class SyncerCore:
             life_end_s,
             self._rounds.next_deadline_s(),
             state.initialise_at_s,
-            verdict.next_deadline_s(state, self.run),
+            self._workload.next_deadline_s(),
         )
 
     def snapshot(self) -> SyncerState:
@@ -152,10 +137,9 @@ class SyncerCore:
     # ------------------------------------------------------------ every event
 
     def _dispatch(self, event: ev.SyncerEvent) -> None:
-        state = self.state
         match event:
             case msg.Standing():
-                self._on_report(event)
+                self._reports.handle(event)
             case ev.Arrived():
                 self._arrived(event)
             case ev.OutOfMemory():
@@ -172,27 +156,19 @@ class SyncerCore:
             case ev.Disconnected():
                 self._members.disconnected(event)
             case ev.InitialStored():
-                fragment = state.fragment(event.fragment)
-                if fragment is None:
-                    self._out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
-                    return
-                self._rounds.initial_stored(fragment, event.digest)
-                for site in state.sites.values():
-                    site.clocks.unmerged_s = 0.0
-                if state.initialise_at_s < NEVER:  # more time for the other fragments
-                    state.initialise_at_s = state.now_s + self.run.fragment_s
+                self._rounds.initial_stored(event)
             case ev.Persisted():
                 self._persisted(event)
             case ev.Restarted():
                 self._restarted(event)
             case ev.RetireAsked():
-                self._members.retire(event.learner)
+                self._members.retire(event)
             case ev.Finished():
-                self._members.finished(event.learner, event.steps)
+                self._members.finished(event)
             case ev.Listed():
                 self._members.listed(event)
             case ev.GaveUp():
-                self._members.gave_up(event.learner)
+                self._members.gave_up(event)
             case ev.StopAsked():
                 self._phases.stop(Stop("stopped", event.why or "somebody stopped it"))
             case ev.Tick():
@@ -204,170 +180,18 @@ class SyncerCore:
             case _:
                 assert_never(event)
 
-    # ------------------------------------------------------------ what learners say, and hear
-
-    def _on_report(self, said: msg.Standing) -> None:
-        """A learner reports. This is by far the most frequent event."""
-        if wrong := self._what_is_wrong(said):
-            self._out.refuse(said.learner, "malformed", wrong)
-            return
-        if self._members.saw_newer_copy(said):
-            return
-        state, now_s = self.state, self.state.now_s
-        member = state.roster.current(said.learner, said.incarnation)
-        if member is None or member.process != said.process:
-            self._members.wants_to_join(said)
-            return
-        member.heard_s = now_s
-        is_back = self._members.came_back(member)
-        is_newer = said.number > member.said.number
-        stepped = is_newer and said.step > member.step and said.tokens >= member.tokens
-        is_first_step, had_stopped = stepped and not member.step, member.has_stopped
-        if is_newer:  # an older report only shows that the learner is alive
-            member.said = said
-        # Update the learner's counts first, or rounds would expect too few tokens from it.
-        if stepped:
-            self._count_step(member)
-        elif member.has_stopped:
-            state.count_tokens(member, said.tokens, said.step)
-        presence_changed = is_back
-        if is_newer:
-            presence_changed |= self._update_busy(member)
-        if presence_changed or is_first_step:
-            self._rounds.presence_changed(member)
-        progress.recount(state, self.settings, self.run, member)
-        is_due = False
-        if stepped:
-            is_due = state.schedule.report(member.name, said.step)
-        if now_s >= state.scaled_s + scaling.EVERY_S:
-            loops.update(state, self.settings, self.run, self._out)
-            scaling.update(state, self.settings, self.run, self._out)
-        may_be_free = intervals.update(state, self.settings, self.run, self._out)
-        if presence_changed:
-            self._rounds.close_and_call()
-        elif is_due or may_be_free:
-            self._rounds.call_due()
-        if is_newer:
-            self._grant_leases(member)
-            self._record_seat(member)
-            self._rounds.check_pseudo_gradients(member)
-        # If the learner hasn't acknowledged the latest news within a beat, resend the news.
-        # After a step it also needs the run's progress, for its learning rate.
-        is_unheard = member.heard(state.epoch) < member.told
-        is_due_news = (is_unheard or stepped) and now_s >= member.told_s + self.settings.beat_s
-        if is_back or is_due_news or member.has_stopped != had_stopped:
-            self._out.notify([member.name])
-        if is_newer:
-            self._members.check_batches(member)
-        if is_newer and member.name in state.sites and not said.leaving:
-            stalls.note_report(state, self.settings, member, stepped)
-            self._members.check_stall(member)
-        if is_newer and said.leaving and state.roster.present(member.name):
-            self._members.leave(member)
-
-    def _count_step(self, member: Member) -> None:
-        """Take the counts and the loss from a learner's newest report."""
-        state, said = self.state, member.said
-        state.count_tokens(member, said.tokens, said.step)
-        num_steps = said.step - member.step
-        member.step, member.step_s, member.stepped_s = said.step, said.step_s, state.now_s
-        loops.note_report(state, self.run, member)
-        site = state.sites.get(member.name)  # guests have none
-        if site is not None and said.step_s:
-            site.timed_work += num_steps * progress.step_worth(state, self.run, member)
-            site.timed_s += num_steps * said.step_s
-        if site is not None and "loss" in said.figures:
-            site.losses.add(said.figures["loss"])
-            if shares.is_open(state, self.run):
-                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
-
-    def _what_is_wrong(self, said: msg.Standing) -> str:
-        """What is wrong with a report, if anything."""
-        if not 0 <= said.tokens < BEYOND_COUNT or said.step < 0:
-            return f"{said.tokens} tokens in {said.step} steps"
-        if not (0 <= said.step_s < BEYOND_TIME_S and 0 <= said.fetch_s < BEYOND_TIME_S):
-            return f"{said.step_s} s for a step, {said.fetch_s} s to fetch a version"
-        if 0 < said.step_s < MIN_STEP_S:
-            return f"{said.step_s} s for a step"
-        if not 0 <= said.step_age_s < NEVER or said.ahead < 0:
-            return f"a step {said.step_age_s} s ago, {said.ahead} leases ahead"
-        if len(said.origins) not in (0, len(self.state.fragments)):
-            return f"{len(said.origins)} origins"
-        if not 0 <= said.steps_ahead <= MOST_STEPS_AHEAD:
-            return f"{said.steps_ahead} steps ahead"
-        pseudo_gradients = (*said.sending, *said.sent)
-        if len(pseudo_gradients) > MAX_PSEUDO_GRADIENTS * len(self.state.fragments):
-            return f"{len(pseudo_gradients)} pseudo-gradients under way"
-        for pseudo_gradient in pseudo_gradients:
-            if self.state.fragment(pseudo_gradient.fragment) is None:
-                return f"there is no fragment {pseudo_gradient.fragment}"
-            if (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation) != (
-                said.learner,
-                said.incarnation,
-            ):
-                return f"{pseudo_gradient.id} is not a pseudo-gradient of this life"
-        return ""
-
-    def _update_busy(self, member: Member) -> bool:
-        """Update whether a learner is busy. Returns whether that changed."""
-        said, roster = member.said, self.state.roster
-        if said.busy:
-            changed = roster.busy(member)
-        else:
-            changed = roster.idle(member, self.state.now_s, said.step_age_s, self.settings)
-        if changed and member.state == LIVE:
-            self._out.note("steps_again", f"{member.name} is training again")
-        elif changed:
-            doing = f": {said.busy}" if said.busy else ""
-            self._out.note("busy", f"{member.name} is busy{doing}")
-        return changed
-
     def _send_news(self) -> None:
         """Send news to all learners that this event concerns."""
         state, has_told = self.state, False
         for name in sorted(self._out.to_notify):
             member = state.roster.present(name)
             if member is not None and member.connected:
-                news = news_for(state, self.settings, self.run, member)
+                news = news_for(state, self.settings, self._workload, member)
                 self._out.add(fx.Send(news, NEWS))
                 member.told, member.told_s = state.number, state.now_s
                 has_told = True
         if has_told:
             state.number += 1
-
-    # ------------------------------------------------------------ who trains on what
-
-    def _grant_leases(self, member: Member) -> None:
-        """Grant leases until the learner has its reserve. It hears of each once that is on disk."""
-        state, said, life = self.state, member.said, member.incarnation
-        state.leases.begin(life, said.lease, said.step)
-        if state.phase in (FINISHING, ENDED) or not state.has_leases_for(member, self.run):
-            return
-        reserve = [lease for lease in state.leases.held_by(life) if not lease.is_begun]
-        for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
-            span = state.leases.span_for(member.plan)
-            readers = [other for other in state.trusted() if state.has_leases_for(other, self.run)]
-            is_finest = all(span <= state.leases.span_for(other.plan) for other in readers)
-            lease = state.leases.grant(life, span, takes_rests=is_finest)
-            fields = {
-                "lease": str(lease.number),
-                **fields_of(lease),
-                "learner": member.name,
-                "incarnation": str(life),
-            }
-            reason = Reason("lease", f"lease {lease.number} for {member.name}")
-            self._out.record("lease", fields, reason, wait=True)
-
-    def _record_seat(self, member: Member) -> None:
-        """Write down how far a site has read in its stream: now and then, and when it stops."""
-        site, row = self.state.sites.get(member.name), member.said.received.stream_row
-        is_due = member.step >= member.seated_step + self.settings.H
-        if site is None or row in (0, self.state.seats.rows.get(site.seat)):
-            return
-        if is_due or member.has_stopped or member.said.leaving:
-            member.seated_step = member.step
-            reason = Reason("seat", f"{member.name} has read {row} rows of its stream")
-            self._out.record("seat", {"seat": str(site.seat), "row": str(row)}, reason, wait=False)
 
     # ------------------------------------------------------------ what the driver did
 

@@ -8,16 +8,15 @@ from typing import TypedDict
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.method import ending, intervals, stalls
-from atoll.core.method.news import progress_for
-from atoll.core.method.quorum import Round
-from atoll.core.method.roster import AWAY, BUSY, LIVE
-from atoll.core.method.state import FINISHING, INITIAL, TRAINING, Fragment, Outcome, SyncerState
+from atoll.core.method.state import Fragment
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import enumerated
-from atoll.core.workload import batch_check as check
-from atoll.core.workload import extent, ledger, loops, progress, shares, verdict
+from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LIVE, TRAINING, Outcome
+from atoll.core.syncer.state import SyncerState
+from atoll.core.wording import duration, enumerated
+from atoll.core.workload import batch_check, extent, ledger, loops, progress, shares, verdict
 from atoll.core.workload.changes import SiteChanges, lines_of
+from atoll.core.workload.orders import progress_for
 
 
 class CoreStatus(TypedDict, total=False):
@@ -76,7 +75,7 @@ class CoreStatus(TypedDict, total=False):
     changes: list[str]
     """What Atoll changes in the sites' training (`core/workload/changes.py`)."""
     findings: list[str]
-    """What the models have received (`check.py`)."""
+    """What the models have received (`workload/batch_check.py`)."""
     outlook: list[str]
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     site_warnings: list[str]
@@ -91,27 +90,31 @@ class CoreStatus(TypedDict, total=False):
 
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
     """What a person or a status page wants to know, as plain values."""
-    roster, book, trained = state.roster, state.leases, check.trained_tokens(state)
+    roster, book, trained = (
+        state.roster,
+        state.workload.leases,
+        batch_check.trained_tokens(state.workload),
+    )
     interval_why = intervals.explained(state.interval, settings.H)
-    bad_fit = shares.bad_fit(state, run)
+    bad_fit = shares.bad_fit(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     remark = (  # the most important one
         pause
         or _away(state)
-        or state.disagreement()
+        or state.workload.disagreement()
         or _too_few(state, settings, run)
         or _downloading(state)
         or bad_fit
-        or shares.slowed_by(state, settings, run)
+        or shares.slowed_by(state.workload, settings, run)
         or interval_why
     )
-    found, skipped = ledger.count(state, settings, run), state.length.skipped(run)
+    found, skipped = ledger.count(state.workload, settings, run), state.workload.length.skipped(run)
     # Work beyond the length is shown too, unless it is another dataset's that is missing.
     spent = skipped + (found.merged if found.datasets else found.whole.merged)
     length = skipped + found.whole.due + found.unseen_due
     final_tokens = _final_tokens(state, run, found)
-    share_trained = progress.shown(state, run, found)
-    late = [loops.warning_for(state, run, member) for member in state.trusted()]
+    share_trained = progress.shown(state.workload, run, found)
+    late = [loops.warning_for(state.workload, run, member) for member in state.trusted()]
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -124,10 +127,10 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "waiting": state.stopped_why or waiting,
         "pause": pause,
         "remark": remark,
-        "has_whole_loops": state.length.ends_with_loops(run),
-        "listed": state.listed,
-        "finished": [name for name, site in state.sites.items() if site.has_finished],
-        "given_up": state.given_up,
+        "has_whole_loops": state.workload.length.ends_with_loops(run),
+        "listed": state.workload.listed,
+        "finished": [name for name, site in state.workload.sites.items() if site.has_finished],
+        "given_up": state.workload.given_up,
         "sync_interval": max(settings.H, state.needed_steps),
         "sync_interval_why": interval_why,
         "registered": len(roster.everybody()),
@@ -139,20 +142,22 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "budget": final_tokens,
         "merged_steps": _in_steps(state, run, spent),
         "budget_steps": _in_steps(state, run, length),
-        "share_merged": min(1.0, shares.share_counted(state) * state.merged / max(1, trained)),
+        "share_merged": min(
+            1.0, shares.share_counted(state.workload) * state.merged / max(1, trained)
+        ),
         "share_trained": share_trained,
         "share_in_model": min(1.0, (skipped + found.merged) / length) if length else 0.0,
         "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
         "share_done": _share_done(state, run, found),
-        "counting": shares.choice(state, run),
-        "by_shares": shares.are_in_force(state, run),
+        "counting": shares.choice(state.workload, run),
+        "by_shares": shares.are_in_force(state.workload, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
-        "findings": check.findings(state),
-        "outlook": extent.remarks(state, settings, run),
+        "findings": batch_check.findings(state.workload),
+        "outlook": extent.remarks(state.workload, settings, run),
         "site_warnings": [*filter(None, late), *stalls.long_pauses(state, run)],
-        "seen": shares.seen(state, settings, run),
-        "shares_left_s": shares.left_s(state, settings, run),
+        "seen": shares.seen(state.workload, settings, run),
+        "shares_left_s": shares.left_s(state.workload, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
         "repeated_items": book.repeats,
         "data_pass": book.turn,
@@ -161,7 +166,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
     """An amount of the length as steps of the config; 0 if the length is in tokens."""
-    return 0 if run.budget_tokens else state.length.in_config_steps(round(amount), run)
+    return 0 if run.budget_tokens else state.workload.length.in_config_steps(round(amount), run)
 
 
 def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
@@ -169,7 +174,10 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     num_sites = max(settings.M, len(members))
     sites = {
         member.name: SiteChanges(
-            member.plan, progress_for(state, settings, run, member), num_sites, member.said.received
+            state.workload.life_of(member).plan,
+            progress_for(state.workload, settings, run, member),
+            num_sites,
+            member.said.received,
         )
         for member in members
     }
@@ -191,10 +199,10 @@ def _pause_or_wait(
 
 
 def _is_work_divided(state: SyncerState, run: RunSettings, found: ledger.Count) -> bool:
-    is_repeated = state.loops.have_overlapped or state.loops.have_begun_again
-    kind = loops.kind_of(state, run)
+    is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
+    kind = loops.kind_of(state.workload, run)
     # Loops may only seem to have their own data, as when two CPUs round differently.
-    is_undeclared = kind == "own" and run.data_rule != "own" and not state.lists_own_data
+    is_undeclared = kind == "own" and run.data_rule != "own" and not state.workload.lists_own_data
     is_duplicate = kind == "duplicate" or is_undeclared or run.allow_duplicate_work
     return found.length == "known" and not (is_repeated or is_duplicate)
 
@@ -216,7 +224,7 @@ def _away(state: SyncerState) -> str:
 
 def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
-    if shares.is_half_reached(state, settings, run):
+    if shares.is_half_reached(state.workload, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return shares.HALF_KEPT.format(math.ceil(left_s))
     if len(state.processes) < settings.M:
@@ -233,7 +241,7 @@ def _share_done(state: SyncerState, run: RunSettings, found: ledger.Count) -> fl
     behind = min((part.merged / part.due for part in found.datasets if part.due), default=1.0)
     amount = 0.0 if found.unseen else min(found.merged, behind * found.whole.due)
     # It mustn't say "no earlier run", or "a complete one".
-    return min(0.999, max(1e-9, progress.share_of(amount, found, state, run)))
+    return min(0.999, max(1e-9, progress.share_of(amount, found, state.workload, run)))
 
 
 def _downloading(state: SyncerState) -> str:
@@ -278,9 +286,9 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         is_training = any(member.step for member in state.roster.everybody())
         return f"{text}: {ready}" + ("; training has begun" if is_training else "")
     live = len(state.trusted_live())
-    if state.idle_since_s != NEVER:
+    if state.workload.idle_since_s != NEVER:
         return ""  # see `_why_idle`
-    if not state.roster.everybody() and not state.missing and state.processes:
+    if not state.roster.everybody() and not state.workload.missing and state.processes:
         return "all training loops have ended: restart the sites, or end the run with `atoll down`"
     if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
         return f"{live} of {settings.quorum} required sites are live"
@@ -303,16 +311,16 @@ def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
 
 def _why_idle(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """Which site the others are waiting for, while none adds to the model."""
-    names = verdict.awaited_now(state, settings, run)
+    names = verdict.awaited_now(state.workload, settings, run)
     if not names:
         return ""
-    left_s = max(0.0, state.idle_since_s + run.max_held_s - state.now_s)
+    left_s = max(0.0, state.workload.idle_since_s + run.max_held_s - state.now_s)
     text = f"waiting for {enumerated(names)} to train the rest"
-    if state.held_since_s != NEVER:
+    if state.workload.held_since_s != NEVER:
         text = f"the model is held, because the data of {enumerated(names)} is missing"
-    can_retire = names[0] in state.sites and shares.are_in_force(state, run)
+    can_retire = names[0] in state.workload.sites and shares.are_in_force(state.workload, run)
     fix = f"; to go on without it: atoll remove RUN {names[0]}" if can_retire else ""
-    return f"{text}. In {stalls.duration(left_s)} the run is suspended{fix}"
+    return f"{text}. In {duration(left_s)} the run is suspended{fix}"
 
 
 def doing(fragment: Fragment, state: SyncerState) -> str:
@@ -321,7 +329,7 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
     if round is not None:
         why = round.why(state.now_s)
         left_s = max(0.0, round.over_s() - state.now_s)
-        who = awaited(round) or "learners"
+        who = enumerated(sorted(round.missing)) or "learners"
         return f"{why}; waiting up to {left_s:.0f} s more for {who}"
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
@@ -329,8 +337,3 @@ def doing(fragment: Fragment, state: SyncerState) -> str:
         who = enumerated([term.learner for term in merge.terms])
         return f"merging work from {who}{late}"
     return "finished" if fragment.final else ""
-
-
-def awaited(round: Round) -> str:
-    """The learners that a round waits for."""
-    return enumerated(sorted(round.missing))

@@ -16,10 +16,12 @@ comparison only shows that two sites' inputs weren't identical.
 from __future__ import annotations
 
 from atoll.core.arithmetic import total
-from atoll.core.method.roster import Member
-from atoll.core.method.state import SyncerState
-from atoll.core.reasons import Reason
-from atoll.core.syncer.causes import enumerated
+from atoll.core.method.interface import MemberView, Rejection
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.settings import RunSettings
+from atoll.core.states import FINISHING
+from atoll.core.wording import enumerated
+from atoll.core.workload.state import WorkloadState
 
 MOST_SAMPLES = 64
 """A site's samples become rarer and rarer, so no run has more."""
@@ -31,28 +33,44 @@ SAME_BATCHES = (
 )
 
 
-def note(state: SyncerState, member: Member) -> Member | None:
+def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejection | None:
+    """Stop sites that train on the same batches: all at the run's start, or else the newer one."""
+    twin = _find_twin(state, member)
+    if twin is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
+        return None
+    newer = max(member, twin, key=lambda each: each.incarnation)
+    # A very short run may be over half done by its first comparison.
+    is_first_sample = len(state.life_of(member).samples) == len(state.life_of(twin).samples) == 1
+    is_new = not any(site.earlier_tokens for site in state.sites.values())
+    is_early = (state.is_in_first_half or (is_first_sample and is_new)) and not state.num_compared
+    reason = Reason("same_batches", SAME_BATCHES.format(*sorted([member.name, twin.name])))
+    return Rejection(newer.name, reason, stops_all=is_early and newer.name in state.length.founders)
+
+
+def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
     """Take in a learner's newest report. Returns a site that has trained on the same batches."""
     site, received = state.sites.get(member.name), member.said.received
     if site is None:  # a guest could lie to get a trusted site stopped
         return None
     site.process_rows = received.rows
     site.process_tokens = member.said.tokens_before + member.tokens
-    is_new = received.checksum and received.sample not in member.samples
-    if not is_new or len(member.samples) >= MOST_SAMPLES:
+    samples = state.life_of(member).samples
+    if not received.checksum or received.sample in samples or len(samples) >= MOST_SAMPLES:
         return None
-    is_of_earlier_life = member.said.steps_before > 0 and not member.samples
-    member.samples[received.sample] = "" if is_of_earlier_life else received.checksum
+    is_of_earlier_life = member.said.steps_before > 0 and not samples
+    samples[received.sample] = "" if is_of_earlier_life else received.checksum
     # Slices may overlap on purpose. And when a life ends, its batches are dealt to other sites.
     if state.loops.have_overlapped or is_of_earlier_life:
         return None
-    others = [other for other in state.trusted() if other is not member]
-    salt = _salt_of(received.checksum)
-    others = [other for other in others if _salt_of(other.samples.get(received.sample, "")) == salt]
-    for other in others:
-        if other.samples[received.sample] == received.checksum:
+    num_compared = 0
+    for other in state.view.trusted():
+        checksum = state.life_of(other).samples.get(received.sample, "")
+        if other is member or _salt_of(checksum) != _salt_of(received.checksum):
+            continue
+        if checksum == received.checksum:
             return other
-    state.tally.compared += len(others)
+        num_compared += 1
+    state.num_compared += num_compared
     return None
 
 
@@ -63,23 +81,20 @@ def _salt_of(checksum: str) -> str | None:
     return checksum.rpartition("-")[0] if checksum else None
 
 
-def same_batches(one: Member, other: Member) -> Reason:
-    """Why one of these sites is stopped."""
-    return Reason("same_batches", SAME_BATCHES.format(*sorted([one.name, other.name])))
-
-
-def trained_tokens(state: SyncerState) -> int:
+def trained_tokens(state: WorkloadState) -> int:
     """All that was trained, also while a site was cut off for so long that its life ended."""
     sites = state.sites.values()
-    return max(state.trained, total(site.earlier_tokens + site.process_tokens for site in sites))
+    return max(
+        state.view.trained, total(site.earlier_tokens + site.process_tokens for site in sites)
+    )
 
 
-def findings(state: SyncerState) -> list[str]:
+def findings(state: WorkloadState) -> list[str]:
     """What was observed, for people."""
     rows = {name: site.earlier_rows + site.process_rows for name, site in state.sites.items()}
     counts = [f"{count:,} rows at {name}" for name, count in sorted(rows.items()) if count]
     lines = [f"the model has received {enumerated(counts)}"] if counts else []
-    if count := state.tally.compared:
+    if count := state.num_compared:
         lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
     elif len(rows) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")

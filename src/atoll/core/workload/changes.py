@@ -25,7 +25,7 @@ from atoll.core.plans import Plan
 from atoll.core.quality import is_short, outlook
 from atoll.core.received import NOTHING, Received
 from atoll.core.scaling import scaled_beta2, scaled_rate
-from atoll.core.syncer.causes import enumerated
+from atoll.core.wording import enumerated
 
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"

@@ -33,13 +33,12 @@ from __future__ import annotations
 import math
 
 from atoll.core.job import MARKED
-from atoll.core.method.journal import Journal
-from atoll.core.method.roster import AWAY, Member
-from atoll.core.method.state import INITIAL, TRAINING, SyncerState
-from atoll.core.plans import Plan
+from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import extent, loops, shares, slices
+from atoll.core.workload.state import WorkloadState
 
 MOST_SITES = 8
 """More sites don't raise the factor further, because nothing larger has been measured."""
@@ -48,52 +47,54 @@ NOTICEABLE = 1.1
 EVERY_S = 1.0
 
 
-def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
+def update(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, out: Recorder
+) -> None:
     """Work out the factor again, and tell everybody if it has changed."""
-    state.scaled_s = state.now_s
-    if state.phase not in (INITIAL, TRAINING):
+    state.scaled_s = state.view.now_s
+    if state.view.phase not in (INITIAL, TRAINING):
         return
     state.extent = extent.expected(state, settings, run)
     was_scaled, state.is_scaled = state.is_scaled, _is_scaled(state, run)
     if state.is_scaled != was_scaled:
-        out.notify(state.roster.members)
+        out.notify(state.view.roster.members)
     old, new = state.rate_factor, _factor(state, settings, run)
     is_close = max(old, new) < NOTICEABLE * min(old, new)
     is_exact = new == 1 or run.rate_factor != "auto"
     if new == old or (is_close and not is_exact):
         return
     state.rate_factor = new
-    out.notify(state.roster.members)
+    out.notify(state.view.roster.members)
 
 
 def of_member(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> Scaling:
     """What a site applies. `state.rate_factor` is the factor for whole batches."""
     factor, division = state.rate_factor, _division(state, run, member)
-    assignment, per_site = (member.plan or Plan()).assignment, 1 - state.outer_momentum
+    assignment, per_site = state.plan_of(member).assignment, 1 - state.outer_momentum
     if assignment.ends_itself and assignment.batch == "marked" and run.rate_factor == "auto":
         factor = min(factor, max(1.0, per_site * division))  # it takes all of the steps
     num_sites = factor / per_site if factor > 1 else 1.0
     if state.is_scaled and run.rate_factor == "auto":
-        is_sgd = member.plan is not None and member.plan.job.optimizer == "sgd"
+        is_sgd = state.plan_of(member).job.optimizer == "sgd"
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
     beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
     return Scaling(factor, power, loops.rate_limit(state, settings, run, member), beta2_power)
 
 
-def _division(state: SyncerState, run: RunSettings, member: Member) -> float:
+def _division(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
     """b, for this site."""
     is_sliced = member.name in state.sites and loops.kind_of(state, run) == "sliced"
     division = slices.next_division(state, state.sites[member.name].seat) if is_sliced else None
     if division is None:
-        return member.plan.assignment.division if member.plan else 1
+        return state.plan_of(member).assignment.division
     sizes = [part.size for part in division.slices.values()]
     return math.fsum(sizes) / math.fsum(size**2 for size in sizes)
 
 
-def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
+def _factor(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
     if run.rate_factor != "auto":
         return run.rate_factor
     if not state.is_scaled:
@@ -102,26 +103,28 @@ def _factor(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
     return max(1.0, round((1 - state.outer_momentum) * num_sites, 1))
 
 
-def _is_scaled(state: SyncerState, run: RunSettings) -> bool:
+def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the run is a fine-tune, and of a kind for which the rule has been measured."""
     if not state.first_training or state.trains_new_model:
         return False
     if loops.kind_of(state, run) in ("own", "duplicate") and not any(
-        member.plan.assignment.batch in MARKED for member in state.trusted() if member.plan
+        state.plan_of(member).assignment.batch in MARKED for member in state.view.trusted()
     ):
         return False
     # A site that has loaded other weights has been given the run's.
-    return all(member.training in (FINE_TUNE, NEW_MODEL) for member in state.trusted())
+    return all(
+        state.life_of(member).training in (FINE_TUNE, NEW_MODEL) for member in state.view.trusted()
+    )
 
 
-def _effective_sites(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
+def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
     if shares.sharing(state, run):
         return 1 / shares.step_weight(state, settings, run)
     # A site that evaluates will soon be back. One that can't keep up with its downloads won't.
     members = [
         member
-        for member in state.trusted()
-        if member.state != AWAY and member.name not in state.interval.too_slow
+        for member in state.view.trusted()
+        if member.state != AWAY and member.name not in state.view.interval.too_slow
         if member.name not in state.resting
     ]
     speeds = [

@@ -23,10 +23,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from atoll.core.effects import Credit, Merge
-from atoll.core.method.state import SyncerState
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.workload import loops, shares
 from atoll.core.workload.seats import ENOUGH, Seat
+from atoll.core.workload.state import WorkloadState
 
 ROUNDING = 1e-6
 LengthKind = Literal["known", "estimated", "unknown"]
@@ -50,7 +50,7 @@ class Count:
     whole: Amounts
     datasets: tuple[Amounts, ...] = ()
     unseen: tuple[str, ...] = ()
-    """The sites with data of their own that have never joined. See `SyncerState.unseen`."""
+    """The sites with data of their own that have never joined. See `WorkloadState.unseen`."""
     unseen_due: float = 0.0
     """An estimate of what they add to the length."""
     length: LengthKind = "known"
@@ -94,12 +94,12 @@ def is_trained(part: Amounts) -> bool:
     return part.trained + ROUNDING >= part.due
 
 
-def count(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Count:
+def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Count:
     """Count the run as it is now."""
     if kind := loops.kind_of(state, run):
         return _count_loops(state, settings, run, kind)
     length = state.length
-    whole = Amounts(length.total(run), state.spent, state.progress)
+    whole = Amounts(length.total(run), state.view.spent, state.progress)
     is_non_iid = run.distribution == "non-iid"
     is_declared = run.data_rule == "own" or (run.data_rule == "auto" and state.lists_own_data)
     counts_epochs = bool(length.by_dataset) and not run.budget
@@ -125,7 +125,7 @@ def count(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> C
 
 
 def _datasets(
-    state: SyncerState, dues: Mapping[str, float], keys: Mapping[int, str], keeps_all: bool
+    state: WorkloadState, dues: Mapping[str, float], keys: Mapping[int, str], keeps_all: bool
 ) -> tuple[Amounts, ...]:
     """The user gives up a dataset by removing its sites, unless a new site may yet bring it."""
     found = []
@@ -136,14 +136,14 @@ def _datasets(
     return tuple(found)
 
 
-def _part(state: SyncerState, due: float, numbers: tuple[int, ...]) -> Amounts:
+def _part(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts:
     merged = math.fsum(state.seats.taken[number].work for number in numbers)
     trained = math.fsum(loops.trained_in(state, number) for number in numbers)
     return Amounts(due, merged, trained, numbers)
 
 
 def _count_loops(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, kind: loops.Kind
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, kind: loops.Kind
 ) -> Count:
     def due(number: int) -> float:
         return loops.due_of(state, settings, run, number)
@@ -170,7 +170,7 @@ def _count_loops(
 
 
 def is_enough(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
 ) -> bool:
     """Whether the run is complete: by what is merged if the count `is_final`, and otherwise by what
     is trained.
@@ -194,26 +194,26 @@ def is_enough(
     return all(map(has_enough, (*found.datasets, found.whole)))
 
 
-def _step_of(state: SyncerState, run: RunSettings, seat: Seat) -> float:
-    return state.length.worth_of(seat.plan) if run.unit == "steps" else state.usual_step.tokens
+def _step_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
+    return state.length.worth_of(seat.plan) if run.unit == "steps" else state.view.usual_step.tokens
 
 
-def _has_stopped_early(state: SyncerState, run: RunSettings, seat: Seat) -> bool:
+def _has_stopped_early(state: WorkloadState, run: RunSettings, seat: Seat) -> bool:
     """A plain loop's early end changes what is due instead."""
     return seat.end is not None and seat.end.is_early and not state.length.ends_with_loops(run)
 
 
-def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int) -> None:
+def tally(state: WorkloadState, run: RunSettings, merge: Merge, spent_before: int) -> None:
     """Add a new version to its seats. After a rollback, their amounts are only estimates."""
     if merge.is_rollback and spent_before:
         for seat in state.seats.taken.values():
-            seat.work *= state.spent / spent_before
+            seat.work *= state.view.spent / spent_before
     for term in merge.terms:
         if site := state.sites.get(term.learner):
             # The log of Atoll 0.6 has no credits.
             work = term.pseudo_gradient.steps * term.counts * state.length.worth_of(site.plan)
             credit = term.credit or Credit(site.seat, work)
-            work = credit.work * run.share_of_fragment(merge.fragment, len(state.fragments))
+            work = credit.work * run.share_of_fragment(merge.fragment, len(state.view.fragments))
             site.work += work
             seat = state.seats.taken.get(credit.seat, Seat())
             seat.work += work

@@ -44,13 +44,6 @@ DataRule = Literal["auto", "own", "same"]
 FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
 """What a trusted site's job does to the length when the site joins."""
 
-NO_LENGTH = Reason(
-    "no_length",
-    "this run takes its length from its sites, but this training loop doesn't tell Atoll one. Pass "
-    "steps or epochs to atoll.attach, or give the run a length: --steps on the command line that "
-    "creates it, or budget_steps in its run file",
-)
-NO_LENGTH_YET = Reason("no_length_yet", "this run has no length until a trusted site has joined")
 OTHER_DATA = (
     "{} and {} have different data: {}. If each site is meant to have its own, so that their "
     'epochs add up, set data = "own" under [run], and restart the syncer. Otherwise give them the '

@@ -35,16 +35,16 @@ from atoll.core.effects import Credit
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
 from atoll.core.job import MARKED, Stretch
-from atoll.core.method.journal import Journal
-from atoll.core.method.roster import AWAY, Member, Reached
-from atoll.core.method.state import INITIAL, TRAINING, SyncerState
+from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.scaling import NO_LIMIT, RATE
 from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import slices
 from atoll.core.workload.changes import WHY_WHOLE
 from atoll.core.workload.seats import ENOUGH, LoopEnd, Seat
+from atoll.core.workload.state import Life, Reached, WorkloadState
 
 Kind = Literal["sliced", "marked", "own", "duplicate"]
 FIRST_STEPS = 12
@@ -81,7 +81,7 @@ UNEVEN_LOOPS = (
 # ---------------------------------------------------------------- what each seat owes
 
 
-def kind_of(state: SyncerState, run: RunSettings) -> Kind | None:
+def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     """How the loops divide the work. None if the run has trainers, or a length of its own."""
     if not state.length.ends_with_loops(run):
         return None
@@ -98,7 +98,7 @@ def kind_of(state: SyncerState, run: RunSettings) -> Kind | None:
     return "duplicate" if is_same else "own"
 
 
-def ends_of(state: SyncerState) -> list[LoopEnd]:
+def ends_of(state: WorkloadState) -> list[LoopEnd]:
     """The ends that show how long the run is. If one loop has run to its planned end, another that
     has stopped early has only left work undone.
     """
@@ -106,7 +106,7 @@ def ends_of(state: SyncerState) -> list[LoopEnd]:
     return [end for end in ends if not end.is_early] or ends
 
 
-def is_guess_right(state: SyncerState) -> bool:
+def is_guess_right(state: WorkloadState) -> bool:
     """Whether the loops have a planned length, and no loop has shown it to be wrong."""
     ends = ends_of(state)
     ended = (seat for seat in state.seats.taken.values() if seat.end in ends)
@@ -118,13 +118,13 @@ def is_guess_right(state: SyncerState) -> bool:
     )
 
 
-def _has_planned_length(state: SyncerState, seat: Seat) -> bool:
+def _has_planned_length(state: WorkloadState, seat: Seat) -> bool:
     """A loop that has resumed from a checkpoint has few steps, but its seat has all of them."""
     assert seat.end is not None
     return not seat.end.is_early or seat.end.work == _planned(state, seat)
 
 
-def share_of_leader(state: SyncerState) -> float | None:
+def share_of_leader(state: WorkloadState) -> float | None:
     """How far the first whole loop has come, from 0 to 1; None if none is running."""
     shares = [
         member.own_steps / max(1, _seat_of(state, member).plan.job.total_steps)
@@ -133,7 +133,9 @@ def share_of_leader(state: SyncerState) -> float | None:
     return min(1.0, max(shares)) if shares else None
 
 
-def due_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> float:
+def due_of(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
+) -> float:
     """How much a seat's loop comes to, with whole batches; 0 while that is unknown."""
     seat, kind = state.seats.taken.get(number, Seat()), kind_of(state, run)
     planned = _planned(state, seat)
@@ -156,7 +158,7 @@ def due_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings, num
     return max(scaled, default=0.0)
 
 
-def _ratio(state: SyncerState, seat: Seat, other: Seat) -> float:
+def _ratio(state: WorkloadState, seat: Seat, other: Seat) -> float:
     """How many times as long one loop is as another, if each has its own data."""
     if _planned(state, seat) and _planned(state, other):  # a wrong guess is as wrong at every site
         return _planned(state, seat) / _planned(state, other)
@@ -165,18 +167,20 @@ def _ratio(state: SyncerState, seat: Seat, other: Seat) -> float:
     return max(1.0, ours / theirs) if theirs else 1.0
 
 
-def _planned(state: SyncerState, seat: Seat) -> int:
+def _planned(state: WorkloadState, seat: Seat) -> int:
     return seat.plan.job.total_steps * state.length.worth_of(seat.plan)
 
 
-def trained_in(state: SyncerState, number: int) -> float:
+def trained_in(state: WorkloadState, number: int) -> float:
     """A seat's work that is in the model, or is expected to be merged."""
     seat = state.seats.taken.get(number, Seat())
-    member = state.roster.members.get(seat.site)
-    return seat.work + (member.unmerged if member else 0.0)
+    member = state.view.roster.members.get(seat.site)
+    return seat.work + (state.life_of(member).unmerged if member else 0.0)
 
 
-def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> float:
+def left_in(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
+) -> float:
     """How much a seat still owes. While the end is unknown, that is up to a round beyond the whole
     loops, because they may end at any step. Without those, it is infinite.
     """
@@ -197,17 +201,17 @@ def left_in(state: SyncerState, settings: ProtocolSettings, run: RunSettings, nu
     return max(0.0, due - trained_in(state, number))
 
 
-def _round_ahead(state: SyncerState, settings: ProtocolSettings, number: int) -> float:
+def _round_ahead(state: WorkloadState, settings: ProtocolSettings, number: int) -> float:
     """The work of a seat whose loop is a round ahead of the furthest whole loop."""
     seat, works = state.seats.taken.get(number, Seat()), []
     for leader in _whole(state):
-        other, worth = _seat_of(state, leader), state.length.worth_of(leader.plan)
+        other, worth = _seat_of(state, leader), state.length.worth_of(state.plan_of(leader))
         work = other.began_at + (leader.own_steps + settings.H) * worth
         works.append(work * _ratio(state, seat, other))
     return max(works, default=NEVER)
 
 
-def _last_position(state: SyncerState) -> float:
+def _last_position(state: WorkloadState) -> float:
     """Where the sliced loops end in the run's order; infinite while that is unknown."""
     ends, planned = ends_of(state), state.length.planned
     if early := [end.position for end in ends if end.is_early]:
@@ -218,29 +222,31 @@ def _last_position(state: SyncerState) -> float:
     return planned if is_guess_right(state) and not is_beyond else NEVER
 
 
-def _furthest(state: SyncerState, members: Iterable[Member]) -> int:
+def _furthest(state: WorkloadState, members: Iterable[MemberView]) -> int:
     return max([0, *(slices.position_of(state, state.sites[each.name].seat) for each in members)])
 
 
-def open_seats(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+def open_seats(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
     """The seats that still owe work."""
     has_fixed_seats = kind_of(state, run) in ("sliced", "marked")
     numbers = sorted({*state.seats.taken, *range(settings.M if has_fixed_seats else 0)})
     return [number for number in numbers if _is_open(state, settings, run, number)]
 
 
-def _is_open(state: SyncerState, settings: ProtocolSettings, run: RunSettings, number: int) -> bool:
+def _is_open(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, number: int
+) -> bool:
     """A loop that has ended isn't run again for a few lost steps."""
     seat = state.seats.taken.get(number)
     forgiven = (1 - ENOUGH) * seat.work if seat and seat.end else 0.0
     return left_in(state, settings, run, number) > forgiven
 
 
-def resting(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+def resting(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites with nothing left to train in any seat. A whole loop is never stopped."""
     names = []
     for number, seat in sorted(state.seats.taken.items()):
-        if member := state.roster.present(seat.site):
+        if member := state.view.roster.present(seat.site):
             has_work = seat.is_whole or left_in(state, settings, run, number)
             is_done = not (has_work or _free_seats(state, settings, run, member))
         else:
@@ -251,7 +257,7 @@ def resting(state: SyncerState, settings: ProtocolSettings, run: RunSettings) ->
 
 
 def spare(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, names: Collection[str]
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, names: Collection[str]
 ) -> list[str]:
     """Those of these sites whose loops have ended, if the others can train the rest. Such a script
     isn't started again: it may resume at its end, and save the model that it had then.
@@ -268,7 +274,11 @@ def spare(
 
 
 def began(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member, out: Journal
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: MemberView,
+    out: Recorder,
 ) -> None:
     """A new process has joined. Give its loop a seat that owes work, if there is one."""
     if member not in _members(state, run):
@@ -281,7 +291,7 @@ def began(
     is_on_time = _is_start(state, run) or not (_whole(state) or ends_of(state))
     is_whole = not seat.work and seat.end is None
     if kind == "sliced":
-        plan = member.plan or Plan()
+        plan = state.plan_of(member)
         is_whole &= not slices.has_gap(state, number, plan, _last_position(state))
     elif kind == "marked":
         is_whole &= number < settings.M
@@ -289,15 +299,17 @@ def began(
         is_whole &= is_on_time
     fields = {"is_whole": "yes"} if is_whole else {}
     if is_whole and (_is_start(state, run) or state.loops.began_s == -NEVER):
-        fields["on_time_s"] = str(state.now_s)
+        fields["on_time_s"] = str(state.view.now_s)
     began_at = seat.position(settings.P) if kind == "sliced" else seat.work
     _record(state, member, number, began_at, fields, out)
 
 
-def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out: Journal) -> None:
+def update(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, out: Recorder
+) -> None:
     """Move loops to seats that owe work, see that one loop leads, and work out the slices."""
     members, kind = _members(state, run), kind_of(state, run)
-    if not members or state.phase not in (INITIAL, TRAINING):
+    if not members or state.view.phase not in (INITIAL, TRAINING):
         return
     for member in members:
         seat, number = _seat_of(state, member), state.sites[member.name].seat
@@ -315,12 +327,12 @@ def update(state: SyncerState, settings: ProtocolSettings, run: RunSettings, out
 
 
 def _record(
-    state: SyncerState,
-    member: Member,
+    state: WorkloadState,
+    member: MemberView,
     number: int,
     began_at: float,
     fields: dict[str, str],
-    out: Journal,
+    out: Recorder,
 ) -> None:
     left_at = slices.position_of(state, state.sites[member.name].seat)
     fields |= {"learner": member.name, "seat": str(number)}
@@ -330,22 +342,22 @@ def _record(
 
 
 def _free_seats(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> list[int]:
     """The open seats whose site isn't here, and whose data this site has."""
-    kind, ours = kind_of(state, run), (member.plan or Plan()).job.data
+    kind, ours = kind_of(state, run), state.plan_of(member).job.data
     found = []
     for number in open_seats(state, settings, run) if kind != "duplicate" else ():
         seat = state.seats.taken.get(number, Seat())
         theirs = seat.plan.job.data
         has_data = kind != "own" or (ours.is_comparable and ours.key == theirs.key)
         may_finish = seat.end is not None and not seat.end.is_final
-        if has_data and not (state.roster.present(seat.site) or may_finish):
+        if has_data and not (state.view.roster.present(seat.site) or may_finish):
             found.append(number)
     return found
 
 
-def _new_leader(state: SyncerState, run: RunSettings) -> Member | None:
+def _new_leader(state: WorkloadState, run: RunSettings) -> MemberView | None:
     """The loop that has to count as whole, because no other can show where the run ends."""
     members = _members(state, run)
     if _whole(state) or any(seat.end for seat in state.seats.taken.values()):
@@ -356,7 +368,7 @@ def _new_leader(state: SyncerState, run: RunSettings) -> Member | None:
     return min(members, key=lambda member: member.incarnation)
 
 
-def _kept_seats(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
+def _kept_seats(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[int]:
     """The seats that get slices although no site has had them yet."""
     if not _is_start(state, run) or state.lists_own_data:
         return []
@@ -366,82 +378,84 @@ def _kept_seats(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     ]
 
 
-def _is_start(state: SyncerState, run: RunSettings) -> bool:
+def _is_start(state: WorkloadState, run: RunSettings) -> bool:
     """Whether a site that comes now for the first time is on time."""
     steps = [member.own_steps for member in _whole(state) if not _seat_of(state, member).began_at]
     are_first_steps = bool(steps) and max(steps) < FIRST_STEPS
-    return are_first_steps or state.now_s < state.loops.began_s + run.max_away_s
+    return are_first_steps or state.view.now_s < state.loops.began_s + run.max_away_s
 
 
-def _members(state: SyncerState, run: RunSettings) -> list[Member]:
+def _members(state: WorkloadState, run: RunSettings) -> list[MemberView]:
     """The trusted sites that run a plain loop, and have a seat."""
-    members = state.trusted() if state.length.ends_with_loops(run) else []
+    members = state.view.trusted() if state.length.ends_with_loops(run) else []
     return [
         member
         for member in members
-        if member.plan and member.plan.assignment.ends_itself and state.seats.of(member.name)
+        if state.plan_of(member).assignment.ends_itself and state.seats.of(member.name)
     ]
 
 
-def _whole(state: SyncerState) -> list[Member]:
+def _whole(state: WorkloadState) -> list[MemberView]:
     """The sites whose whole loops are running, or are only away for now."""
     seats = (seat for seat in state.seats.taken.values() if seat.is_whole)
-    return [member for seat in seats if (member := state.roster.present(seat.site))]
+    return [member for seat in seats if (member := state.view.roster.present(seat.site))]
 
 
-def _seat_of(state: SyncerState, member: Member) -> Seat:
+def _seat_of(state: WorkloadState, member: MemberView) -> Seat:
     return state.seats.of(member.name) or Seat()
 
 
 # ---------------------------------------------------------------- a loop's steps, and its end
 
 
-def note_report(state: SyncerState, run: RunSettings, member: Member) -> None:
+def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> None:
     """Remember how far a loop had come at this step, for when the step is merged."""
-    if member.name not in state.sites or not state.length.ends_with_loops(run):
+    if not state.length.ends_with_loops(run):
         return
     number, sliced = state.sites[member.name].seat, member.said.received.sliced
     slices.follow(state, member, is_sliced=kind_of(state, run) == "sliced")
     reached = Reached(member.step, member.step, number, 0)
     if sliced is not None:
         reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
-    if not member.reached:  # its steps so far had the slice that it has now
-        whole_steps = reached.whole_steps - member.step * member.part.size
-        member.reached.append(Reached(0, whole_steps, reached.seat, 0))
-    member.reached.append(reached)
+    life = state.life_of(member)
+    if not life.reached:  # its steps so far had the slice that it has now
+        whole_steps = reached.whole_steps - member.step * life.part.size
+        life.reached.append(Reached(0, whole_steps, reached.seat, 0))
+    life.reached.append(reached)
     settled = min(member.said.origins, default=0)
-    while len(member.reached) > 2 and member.reached[1].step <= settled:
-        del member.reached[0]
+    while len(life.reached) > 2 and life.reached[1].step <= settled:
+        del life.reached[0]
 
 
-def recall(member: Member, step: int, credit: Credit) -> None:
-    """The same for a step that was merged before the syncer's restart. Reports aren't logged."""
+def recall(life: Life, step: int, credit: Credit) -> None:
+    """Restore how far a loop had come at a step, from a merge in the log. Reports aren't logged."""
     if credit.position:
-        insort(member.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
+        insort(life.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
 
 
-def credit_for(state: SyncerState, member: Member, merged: PseudoGradient) -> Credit:
+def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient) -> Credit:
     """What a pseudo-gradient's steps come to in a length of steps."""
-    size, number = state.length.worth_of(member.plan), state.sites[member.name].seat
-    if not member.reached:
-        return Credit(number, merged.steps * size * member.part.size)
-    first, last = (_reached_at(member, merged.at_step - back) for back in (merged.steps, 0))
+    size, number = state.length.worth_of(state.plan_of(member)), state.sites[member.name].seat
+    life = state.life_of(member)
+    if not life.reached:
+        return Credit(number, merged.steps * size * life.part.size)
+    first, last = (_reached_at(life, merged.at_step - back) for back in (merged.steps, 0))
     whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
     return Credit(last.seat, whole_steps * size, last.position, last.whole_steps)
 
 
-def _reached_at(member: Member, step: int) -> Reached:
+def _reached_at(life: Life, step: int) -> Reached:
     """Reports may be lost, and a pseudo-gradient may overtake its step's report."""
-    before = next((each for each in reversed(member.reached) if each.step <= step), None)
-    after = next((each for each in member.reached if each.step > step), None)
-    known = before or member.reached[0]
-    size = member.part.size
+    before = next((each for each in reversed(life.reached) if each.step <= step), None)
+    after = next((each for each in life.reached if each.step > step), None)
+    known = before or life.reached[0]
+    size = life.part.size
     if before and after:
         size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
     return known._replace(whole_steps=known.whole_steps + (step - known.step) * size)
 
 
-def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
+def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
     """The end of a site's loop, after so many steps of its process."""
     seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
     plan = state.sites[name].plan or Plan()
@@ -461,17 +475,23 @@ def end_of(state: SyncerState, name: str, steps: int, is_confirmed: bool) -> Loo
 # ---------------------------------------------------------------- what a site is told
 
 
-def stretches_for(state: SyncerState, run: RunSettings, member: Member) -> tuple[Stretch, ...]:
+def stretches_for(
+    state: WorkloadState, run: RunSettings, member: MemberView
+) -> tuple[Stretch, ...]:
     """A loop's slices; empty if it has whole batches, in an order of its own."""
     if kind_of(state, run) != "sliced" or member.name not in state.sites:
         return ()
     stretches = slices.stretches_of(state, state.sites[member.name].seat)
     has_slices = any(stretch.part.size for stretch in stretches)
-    return tuple(stretches[: slices.MOST_STRETCHES]) if has_slices or member.reached else ()
+    return (
+        tuple(stretches[: slices.MOST_STRETCHES])
+        if has_slices or state.life_of(member).reached
+        else ()
+    )
 
 
 def rate_limit(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, member: Member
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> float:
     """The highest learning rate that a site's schedule may have."""
     if not _is_late(state, run, member):
@@ -481,20 +501,22 @@ def rate_limit(
         return min(NO_LIMIT, max([0.0, *rates]))
     # It will be stopped before its own schedule has decayed, so decay it with the work left.
     number = state.sites[member.name].seat
-    whole = due_of(state, settings, run, number) * member.part.size
+    whole = due_of(state, settings, run, number) * state.life_of(member).part.size
     share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
     rate = member.said.figures.get(RATE)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 
 
-def warning_for(state: SyncerState, run: RunSettings, member: Member) -> str:
+def warning_for(state: WorkloadState, run: RunSettings, member: MemberView) -> str:
     """What to say about a loop that won't run to its own end."""
     return IS_LATE.format(member.name) if _is_late(state, run, member) else ""
 
 
-def _is_late(state: SyncerState, run: RunSettings, member: Member) -> bool:
-    is_loop = member.plan is not None and member.plan.assignment.ends_itself
-    if not (is_loop and state.length.ends_with_loops(run) and state.phase in (INITIAL, TRAINING)):
+def _is_late(state: WorkloadState, run: RunSettings, member: MemberView) -> bool:
+    is_loop = state.plan_of(member).assignment.ends_itself
+    if not (
+        is_loop and state.length.ends_with_loops(run) and state.view.phase in (INITIAL, TRAINING)
+    ):
         return False
     seat = state.seats.of(member.name)
     return seat is not None and not seat.is_whole

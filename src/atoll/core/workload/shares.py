@@ -52,17 +52,18 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import TypedDict
 
 from atoll.core.effects import Merge, MergeTerm
-from atoll.core.method.roster import BUSY, LIVE
-from atoll.core.method.state import TRAINING, UNNAMED, Fragment, SyncerState, TrustedSite
+from atoll.core.method.interface import FragmentView, Weighed
 from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import enumerated
+from atoll.core.states import BUSY, LIVE, TRAINING
+from atoll.core.wording import enumerated
 from atoll.core.workload.iid import RECENT, mean_of
+from atoll.core.workload.state import UNNAMED, TrustedSite, WorkloadState
 
 NOT_JOINED = ""
 """Stands for the data of sites that the run file expects, but that haven't joined."""
@@ -83,9 +84,9 @@ HALF_KEPT = (
 )
 
 
-def expected(state: SyncerState) -> dict[str, TrustedSite]:
+def expected(state: WorkloadState) -> dict[str, TrustedSite]:
     """The trusted sites that take part or are missing."""
-    names = [*state.roster.members, *state.missing]
+    names = [*state.view.roster.members, *state.missing]
     return {name: state.sites[name] for name in sorted(names) if name in state.sites}
 
 
@@ -94,44 +95,49 @@ def data_of(name: str, site: TrustedSite, run: RunSettings) -> str:
     return f"#{site.data}" if site.data and name not in run.shares else name
 
 
-def is_open(state: SyncerState, run: RunSettings) -> bool:
+def is_open(state: WorkloadState, run: RunSettings) -> bool:
     """Whether the data may still turn out to be non-IID."""
     return run.distribution == "auto" and not state.non_iid_why
 
 
-def are_in_force(state: SyncerState, run: RunSettings) -> bool:
+def are_in_force(state: WorkloadState, run: RunSettings) -> bool:
     """Whether work counts by shares."""
     return run.distribution == "non-iid" or (run.distribution == "auto" and bool(state.non_iid_why))
 
 
-def sharing(state: SyncerState, run: RunSettings) -> dict[str, TrustedSite]:
+def sharing(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
     """The sites whose data counts by shares now. Empty if work counts by tokens."""
     if are_in_force(state, run):
         return expected(state)
     sites = {
         member.name: state.sites[member.name]
-        for member in state.roster.live()
+        for member in state.view.roster.live()
         if member.name in state.sites
-        and member.name not in state.interval.too_slow
-        and state.now_s < member.merged_s + run.max_away_s
+        and member.name not in state.view.interval.too_slow
+        and state.view.now_s < member.merged_s + run.max_away_s
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
     has_own_data = state.length.adds_up and len({site.data for site in sites.values()}) > 1
     return sites if is_open(state, run) and counts_epochs and has_own_data else {}
 
 
-def _sharing_data(state: SyncerState, run: RunSettings) -> dict[str, str]:
+def _sharing_data(state: WorkloadState, run: RunSettings) -> dict[str, str]:
     """`data_of` each site that is `sharing`."""
     return {name: data_of(name, site, run) for name, site in sharing(state, run).items()}
 
 
-def shares_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, float]:
+def shares_of(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> dict[str, float]:
     """The share of each data set that has one. They add up to 1."""
     return _shares_among(sharing(state, run), state, settings, run)
 
 
 def _shares_among(
-    sites: dict[str, TrustedSite], state: SyncerState, settings: ProtocolSettings, run: RunSettings
+    sites: dict[str, TrustedSite],
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
 ) -> dict[str, float]:
     by_size = not run.shares and all(site.rows for site in sites.values())
     sizes = {
@@ -144,10 +150,10 @@ def _shares_among(
     return {data: size / whole for data, size in sizes.items()}
 
 
-def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+def absent(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites whose data has a share and still needs training, but is at no site that is here."""
     data = _sharing_data(state, run)
-    names_here = (*state.roster.names(LIVE), *state.roster.names(BUSY), *state.resting)
+    names_here = (*state.view.roster.names(LIVE), *state.view.roster.names(BUSY), *state.resting)
     here = {data.get(name) for name in names_here}
     names = [name for name in data if data[name] not in here]
     if NOT_JOINED in shares_of(state, settings, run):
@@ -156,12 +162,12 @@ def absent(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
 
 
 def counted(
-    state: SyncerState,
+    state: WorkloadState,
     settings: ProtocolSettings,
     run: RunSettings,
-    fragment: Fragment,
-    terms: list[MergeTerm],
-) -> tuple[tuple[MergeTerm, ...], tuple[tuple[str, float], ...]]:
+    fragment: FragmentView,
+    terms: Sequence[MergeTerm],
+) -> Weighed:
     """Apply the rule to a merge. Returns its pseudo-gradients, and the fragment's new leads.
 
     A *lead* says how far some data is ahead of the last, in steps of the data with the largest
@@ -171,7 +177,7 @@ def counted(
     data = _sharing_data(state, run)
     ours = [term for term in terms if term.learner in data]
     if not ours:
-        return tuple(terms), tuple(fragment.leads.items())
+        return Weighed(tuple(terms), tuple(fragment.leads.items()))
     before = {source: fragment.leads.get(source, 0.0) for source in shares}
     offered, largest = dict.fromkeys(shares, 0.0), max(shares.values())
     for term in ours:
@@ -201,15 +207,15 @@ def counted(
         return replace(term, weight=weight, scale=scale, counts=counts)
 
     leads = tuple((source, max(0.0, before[source] + gained[source] - last)) for source in shares)
-    return tuple(map(scaled, terms)), leads
+    return Weighed(tuple(map(scaled, terms)), leads)
 
 
-def _relative_size(state: SyncerState, name: str) -> float:
+def _relative_size(state: WorkloadState, name: str) -> float:
     """A site's step as a share of the largest. All steps in this file are of that size."""
     return state.length.size_of(state.sites[name].step_size) / state.length.size_of(0)
 
 
-def _boosts(state: SyncerState, run: RunSettings, shares: dict[str, float]) -> dict[str, float]:
+def _boosts(state: WorkloadState, run: RunSettings, shares: dict[str, float]) -> dict[str, float]:
     """A factor for each data's work, from its recent loss. Over the shares, they average 1."""
     losses = {
         data_of(name, site, run): site.losses.recent for name, site in expected(state).items()
@@ -223,7 +229,7 @@ def _boosts(state: SyncerState, run: RunSettings, shares: dict[str, float]) -> d
     return {data: boost / mean for data, boost in boosts.items()}
 
 
-def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float:
+def step_weight(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float:
     """The weight of a counted step: 1/M with equal shares and speeds.
 
     It is larger if some sites are slow, so that the model moves as far as the sites do on average.
@@ -238,11 +244,11 @@ def step_weight(state: SyncerState, settings: ProtocolSettings, run: RunSettings
     return min(max(shares.values()) * faster, 1 / most_sites_with_same_data)
 
 
-def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
+def _speeds(state: WorkloadState, run: RunSettings) -> dict[str, float]:
     """The steps per second on each data that has a share, and is being trained on."""
     data = _sharing_data(state, run)
     speeds: dict[str, float] = {}
-    for member in state.roster.live():
+    for member in state.view.roster.live():
         if member.name in data and member.step_s:
             source = data[member.name]
             speed = _relative_size(state, member.name) / member.step_s
@@ -250,9 +256,9 @@ def _speeds(state: SyncerState, run: RunSettings) -> dict[str, float]:
     return speeds
 
 
-def is_half_reached(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> bool:
+def is_half_reached(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> bool:
     """Whether the rest of the budget is kept for sites that haven't shown their data."""
-    if run.distribution != "auto" or state.now_s >= state.new_site_s + run.max_away_s:
+    if run.distribution != "auto" or state.view.now_s >= state.view.new_site_s + run.max_away_s:
         return False
     if state.length.ends_with_loops(run):  # they can't be stopped
         return False
@@ -271,40 +277,49 @@ def is_half_reached(state: SyncerState, settings: ProtocolSettings, run: RunSett
         is_open(state, run)
         and len(sites) > 1
         and is_too_early
-        and len(state.processes) <= settings.M
+        and len(state.view.processes) <= settings.M
     )
 
 
-def have_shown_data(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+def have_shown_data(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> list[str]:
     """The sites that have taken enough steps for their losses to show non-IID data."""
-    batches = [member.tokens / member.step for member in state.roster.everybody() if member.step]
+    batches = [
+        member.tokens / member.step for member in state.view.roster.everybody() if member.step
+    ]
     step_size = max([1.0, *batches]) if run.unit == "tokens" else state.length.size_of(0)
     length = state.length.total(run) / step_size
     enough = min(SHOWN_STEPS, length / (4 * settings.M))  # fewer in a tiny run
-    steps = {member.name: member.own_steps for member in state.trusted()}
+    steps = {member.name: member.own_steps for member in state.view.trusted()}
     sites = expected(state).items()
     return [name for name, site in sites if max(site.steps, steps.get(name, 0)) >= enough]
 
 
-def _look_iid(state: SyncerState, shown: list[str]) -> bool:
+def _look_iid(state: WorkloadState, shown: list[str]) -> bool:
     """Whether two sites have shown their data, and nothing suggests that any is different."""
     sites = expected(state)
     known = [name for name, site in sites.items() if site.data or name in shown]
     return len(known) > 1 and len({site.data for site in sites.values()}) == 1
 
 
-def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> int:
+def extra(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> int:
     """How much longer than its budget the run has to be, for all data to get its share."""
     shares = _shares_among(expected(state), state, settings, run)
     steps = _by_data(state, run, lambda site: site.counted * state.length.size_of(site.step_size))
     whole = math.fsum(steps.values())
-    if state.phase != TRAINING or state.proposed or not whole or state.length.ends_with_loops(run):
+    if (
+        state.view.phase != TRAINING
+        or state.view.proposed
+        or not whole
+        or state.length.ends_with_loops(run)
+    ):
         return state.length.extra
     sites = expected(state).items()
     if not all(state.length.may_grow_for(name, site.plan, run) for name, site in sites):
         return state.length.extra
     balanced = min(count / shares[data] for data, count in steps.items())
-    ahead = round(state.spent * (1 - balanced / whole))
+    ahead = round(state.view.spent * (1 - balanced / whole))
     return (
         ahead
         if ahead > state.length.extra + NEGLIGIBLE * state.length.total(run)
@@ -313,7 +328,7 @@ def extra(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> i
 
 
 def _by_data(
-    state: SyncerState, run: RunSettings, of: Callable[[TrustedSite], float]
+    state: WorkloadState, run: RunSettings, of: Callable[[TrustedSite], float]
 ) -> dict[str, float]:
     """A figure of the expected sites, added up over those with the same data."""
     found: dict[str, float] = {}
@@ -323,13 +338,13 @@ def _by_data(
     return found
 
 
-def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, float]]) -> str:
+def watch(state: WorkloadState, run: RunSettings, cosines: Iterable[tuple[str, float]]) -> str:
     """Note how the work in a merge agreed. Returns a sign of non-IID data, if there is one."""
     sites = expected(state)
     data = {name: data_of(name, site, run) for name, site in sites.items()}
     here = {
         member.name: sites[member.name].signs
-        for member in state.roster.live()
+        for member in state.view.roster.live()
         if member.name in sites
     }
     losses = [(signs.loss, name) for name, signs in here.items()]
@@ -343,27 +358,26 @@ def watch(state: SyncerState, run: RunSettings, cosines: Iterable[tuple[str, flo
         if signs.opposes(cosine):
             return f"the work of {name} opposes that of the others"
         is_other = data[name] != data[lowest]
-        if is_other and signs.is_far_above(here[lowest], state.spent, state.length.total(run)):
+        if is_other and signs.is_far_above(here[lowest], state.view.spent, state.length.total(run)):
             return (
                 f"the loss is {signs.loss:.3g} at {name}, but {state.lowest_loss:.3g} at {lowest}"
             )
     return ""
 
 
-def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int) -> None:
+def tally(state: WorkloadState, run: RunSettings, merge: Merge, spent_before: int) -> None:
     """Count each site's steps in a new version. After a rollback, they are only estimates."""
     if merge.is_rollback and spent_before:
         for site in state.sites.values():
-            site.steps *= state.spent / spent_before
-            site.counted *= state.spent / spent_before
-            site.work *= state.spent / spent_before
+            site.steps *= state.view.spent / spent_before
+            site.counted *= state.view.spent / spent_before
+            site.work *= state.view.spent / spent_before
     for term in merge.terms:
         if term.learner not in state.sites:
             continue
         site = state.sites[term.learner]
-        site.clocks.unmerged_s = 0.0  # also if the model is held, which has its own limit
         if term.counts:
-            share = run.share_of_fragment(merge.fragment, len(state.fragments))
+            share = run.share_of_fragment(merge.fragment, len(state.view.fragments))
             site.steps += share * term.pseudo_gradient.steps
             site.counted += share * term.pseudo_gradient.steps * term.counts
 
@@ -371,13 +385,13 @@ def tally(state: SyncerState, run: RunSettings, merge: Merge, spent_before: int)
 # ---------------------------------------------------------------- for people
 
 
-def share_counted(state: SyncerState) -> float:
+def share_counted(state: WorkloadState) -> float:
     """How much of the merged work has counted."""
     steps = math.fsum(site.steps for site in state.sites.values())
     return math.fsum(site.counted for site in state.sites.values()) / steps if steps else 1.0
 
 
-def choice(state: SyncerState, run: RunSettings) -> str:
+def choice(state: WorkloadState, run: RunSettings) -> str:
     """How work counts in this run, and why."""
     if are_in_force(state, run):
         why = "as set in the run file"
@@ -401,16 +415,16 @@ def choice(state: SyncerState, run: RunSettings) -> str:
 
 
 def _step_times_s(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
 ) -> dict[str, float]:
     """For each data, the time of its part of one step of the run. Empty unless all are known."""
     shares, speeds = shares_of(state, settings, run), _speeds(state, run)
-    if speeds.keys() != shares.keys() or state.phase != TRAINING:
+    if speeds.keys() != shares.keys() or state.view.phase != TRAINING:
         return {}
     return {data: shares[data] / speeds[data] for data in shares}
 
 
-def left_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> float | None:
+def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float | None:
     """How long the slowest data still needs, if work counts by shares and the budget by steps."""
     times_s = _step_times_s(state, settings, run)
     if not times_s or run.unit != "steps":
@@ -422,7 +436,7 @@ def left_s(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> 
     )
 
 
-def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+def slowed_by(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> str:
     """Whose data makes the run much longer than its sites' speeds would, if anybody's does."""
     times_s = _step_times_s(state, settings, run)
     if not times_s:
@@ -435,7 +449,7 @@ def slowed_by(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     return f"the data of {who} sets the run's pace: its share of {share:.0%} takes longest to read"
 
 
-def bad_fit(state: SyncerState, run: RunSettings) -> str:
+def bad_fit(state: WorkloadState, run: RunSettings) -> str:
     """A warning if the model fits one site's own data much worse than another's."""
     sites = {
         name: site for name, site in expected(state).items() if len(site.losses.losses) == RECENT
@@ -454,7 +468,7 @@ def bad_fit(state: SyncerState, run: RunSettings) -> str:
     )
 
 
-def behind(state: SyncerState, run: RunSettings, fragment: Fragment) -> list[str]:
+def behind(state: WorkloadState, run: RunSettings, fragment: FragmentView) -> list[str]:
     """The sites whose data the others may not run far ahead of."""
     last = min(fragment.leads.values(), default=0.0)
     data = _sharing_data(state, run)
@@ -475,7 +489,7 @@ class Seen(TypedDict):
     """That of the data set. 0 if work counts by tokens."""
 
 
-def seen(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Seen]:
+def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Seen]:
     """For each site, unless the run hands out the data."""
     if run.shared_items:
         return {}

@@ -25,12 +25,12 @@ from collections.abc import Sequence
 from atoll.core.arithmetic import ceil_div, total
 from atoll.core.events import NEVER
 from atoll.core.job import NO_SLICE, WHOLE, BatchSlice, Stretch
-from atoll.core.method.journal import Journal
-from atoll.core.method.roster import AWAY, Member
-from atoll.core.method.state import SlicePlan, SyncerState
+from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
+from atoll.core.states import AWAY
+from atoll.core.workload.state import SlicePlan, WorkloadState
 
 FEWEST_STEPS = 3
 """Slices follow the mean time of at least so many steps at each site."""
@@ -45,18 +45,18 @@ MOST_STRETCHES = 64
 """A site is told so many at a time."""
 
 
-def position_of(state: SyncerState, number: int) -> int:
+def position_of(state: WorkloadState, number: int) -> int:
     """How far a seat has come: by its site's reports, or else by what is in the model."""
     seat = state.seats.taken.get(number)
     if seat is None:
         return 0
-    member = state.roster.members.get(seat.site)
+    member = state.view.roster.members.get(seat.site)
     sliced = member.said.received.sliced if member else None
     reported = sliced.position if sliced and sliced.seat == number else 0
-    return max(reported, seat.position(len(state.fragments)))
+    return max(reported, seat.position(len(state.view.fragments)))
 
 
-def stretches_of(state: SyncerState, number: int) -> list[Stretch]:
+def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
     """A seat's slices, from its position on."""
     divisions = state.loops.divisions[_index_at(state, position_of(state, number)) :]
     return [
@@ -65,17 +65,17 @@ def stretches_of(state: SyncerState, number: int) -> list[Stretch]:
     ]
 
 
-def next_division(state: SyncerState, number: int) -> SlicePlan | None:
+def next_division(state: WorkloadState, number: int) -> SlicePlan | None:
     """The division that has a seat's next slice, if it has one."""
     ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
     return next((division for division in ahead if number in division.slices), None)
 
 
-def _index_at(state: SyncerState, position: int) -> int:
+def _index_at(state: WorkloadState, position: int) -> int:
     return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_row) - 1)
 
 
-def work_left(state: SyncerState, number: int, end: float) -> float:
+def work_left(state: WorkloadState, number: int, end: float) -> float:
     """What a seat's slices before position `end` add up to."""
     position, stretches = position_of(state, number), stretches_of(state, number)
     stops = [*(stretch.first_row for stretch in stretches[1:]), NEVER]
@@ -86,7 +86,7 @@ def work_left(state: SyncerState, number: int, end: float) -> float:
     )
 
 
-def has_gap(state: SyncerState, number: int, plan: Plan, end: float) -> bool:
+def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
     """Whether a loop in this seat would skip batches before position `end`."""
     return any(
         number not in division.slices or division.period > plan.job.global_batch_size
@@ -95,25 +95,26 @@ def has_gap(state: SyncerState, number: int, plan: Plan, end: float) -> bool:
     )
 
 
-def follow(state: SyncerState, member: Member, is_sliced: bool) -> None:
+def follow(state: WorkloadState, member: MemberView, is_sliced: bool) -> None:
     """Note which slice a loop has now, and time its steps from where that slice begins."""
     number = state.sites[member.name].seat
     division = next_division(state, number) if is_sliced else None
     part = WHOLE if division is None else division.slices[number]
-    if part != member.part:
-        member.part, member.timed_s = part, NEVER
-        member.timed_step = max(member.timed_step, member.step + 1)
-    if member.timed_s == NEVER and member.step >= member.timed_step:
-        member.timed_step, member.timed_s = member.step, member.stepped_s
+    life = state.life_of(member)
+    if part != life.part:
+        life.part, life.timed_s = part, NEVER
+        life.timed_step = max(life.timed_step, member.step + 1)
+    if life.timed_s == NEVER and member.step >= life.timed_step:
+        life.timed_step, life.timed_s = member.step, member.stepped_s
 
 
 def divide(
-    state: SyncerState,
+    state: WorkloadState,
     settings: ProtocolSettings,
-    members: Sequence[Member],
+    members: Sequence[MemberView],
     kept: Sequence[int],
     end: float,
-    out: Journal,
+    out: Recorder,
 ) -> None:
     """Begin a new division if these loops need one. `kept` are the seats that wait for a site, and
     `end` is the position at which the loops end.
@@ -122,8 +123,8 @@ def divide(
         return  # it trains on, and nobody knows how far it has come
     crew = {state.sites[member.name].seat: member for member in members}
     seats, divisions = sorted([*crew, *kept]), state.loops.divisions
-    plans = [member.plan for member in members if member.plan]
-    timed = {number: _cost_s(member) for number, member in crew.items()}
+    plans = [state.plan_of(member) for member in members]
+    timed = {number: _cost_s(state, member) for number, member in crew.items()}
     is_timed = not kept and all(timed.values())
     costs_s = timed if is_timed else dict.fromkeys(seats, 1.0)
     period = min(plan.job.global_batch_size for plan in plans)
@@ -132,10 +133,12 @@ def divide(
     slices = _slices_of(seats, costs_s, plans)
     last = divisions[-1].slices if divisions else {}
     if sorted(last) == seats:
-        is_current = all(member.part == last[number] for number, member in crew.items())
+        is_current = all(
+            state.life_of(member).part == last[number] for number, member in crew.items()
+        )
         if not (is_timed and is_current and first_row < end):
             return
-        num_steps = min(member.step - member.timed_step for member in members)
+        num_steps = min(member.step - state.life_of(member).timed_step for member in members)
         gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
         if _longest_s(last, costs_s, {}) < gain * _longest_s(slices, costs_s, {}):
             return
@@ -156,11 +159,11 @@ def divide(
         ]
     reason = Reason("slices", f"new slices from position {first_row}")
     out.record("slices", {"divisions": json.dumps(new)}, reason, wait=False)
-    out.notify(state.roster.members)
+    out.notify(state.view.roster.members)
 
 
 def _first_undealt(
-    state: SyncerState, settings: ProtocolSettings, members: Sequence[Member]
+    state: WorkloadState, settings: ProtocolSettings, members: Sequence[MemberView]
 ) -> int:
     """A position that no loader will have reached before it hears of a new division."""
     if not state.loops.divisions:
@@ -172,17 +175,20 @@ def _first_undealt(
         if next_division(state, number) is not None:
             num_steps = NEWS_STEPS + (settings.beat_s / member.step_s if member.step_s else 0)
             drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
-            positions.append(drawn + math.ceil(num_steps) * state.length.worth_of(member.plan))
+            positions.append(
+                drawn + math.ceil(num_steps) * state.length.worth_of(state.plan_of(member))
+            )
     return max(positions)
 
 
-def _cost_s(member: Member) -> float:
+def _cost_s(state: WorkloadState, member: MemberView) -> float:
     """How long a sample takes at this site, up to a factor; 0 if its steps aren't timed yet."""
-    num_steps = member.step - member.timed_step
-    if num_steps < FEWEST_STEPS or member.stepped_s <= member.timed_s or member.has_stopped:
+    life = state.life_of(member)
+    num_steps = member.step - life.timed_step
+    if num_steps < FEWEST_STEPS or member.stepped_s <= life.timed_s or member.has_stopped:
         return 0.0
-    step_size = member.plan.assignment.step_size if member.plan else 1
-    return (member.stepped_s - member.timed_s) / num_steps / (step_size * member.part.size)
+    step_size = state.plan_of(member).assignment.step_size
+    return (member.stepped_s - life.timed_s) / num_steps / (step_size * life.part.size)
 
 
 def _longest_s(

@@ -15,38 +15,27 @@ ended and no seat owes work, the run is incomplete instead.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from atoll.core.events import NEVER
-from atoll.core.method.roster import AWAY
-from atoll.core.method.stalls import duration
-from atoll.core.method.state import Outcome, Stop, SyncerState
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.core.syncer.causes import enumerated
+from atoll.core.states import AWAY, Ending, Stop
+from atoll.core.wording import duration, enumerated
 from atoll.core.workload import ledger, loops, shares
+from atoll.core.workload.state import WorkloadState
 
 ALL_TRAINED = "the run's data is trained"
 ALL_FINISHED = "the training loops have ended by themselves"
 TO_CONTINUE = "To continue, restart the sites"
 
 
-@dataclass(frozen=True, slots=True)
-class Ending:
-    """`why` is for people. For a suspended run, it ends with what to do."""
-
-    outcome: Outcome
-    why: str
-
-
-def why_stop(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
+def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
     """Why the run has to begin to end now, if it has to. This keeps `idle_since_s` up to date."""
     if state.is_trained:
         return Stop("trained", ALL_TRAINED)
     has_ended = any(seat.end for seat in state.seats.taken.values())
     is_held = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
-    is_waiting = has_ended or is_held or any(map(state.roster.present, state.resting))
+    is_waiting = has_ended or is_held or any(map(state.view.roster.present, state.resting))
     # These could add to the model, though perhaps only once their links are back.
-    able = [each for each in state.trusted() if not (is_held or each.name in state.resting)]
+    able = [each for each in state.view.trusted() if not (is_held or each.name in state.resting)]
     is_adding = any(member.state != AWAY for member in able)
     is_going = is_adding or not (is_waiting or state.given_up)
     if is_going or shares.is_half_reached(state, settings, run):
@@ -59,14 +48,14 @@ def why_stop(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
         return Stop("nobody_left", ALL_FINISHED)
-    state.idle_since_s = min(state.idle_since_s, state.now_s) if is_waiting else NEVER
-    if state.now_s < state.idle_since_s + run.max_held_s:
+    state.idle_since_s = min(state.idle_since_s, state.view.now_s) if is_waiting else NEVER
+    if state.view.now_s < state.idle_since_s + run.max_held_s:
         return None
     waited = duration(run.max_held_s)
     return Stop("site_missing", f"it has waited {waited} for {enumerated(awaited)}")
 
 
-def awaited_now(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """The sites that the others are waiting for, while none adds to the model."""
     if state.idle_since_s == NEVER:
         return []
@@ -74,14 +63,14 @@ def awaited_now(state: SyncerState, settings: ProtocolSettings, run: RunSettings
 
 
 def _awaited(
-    state: SyncerState, settings: ProtocolSettings, run: RunSettings, is_held: bool
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, is_held: bool
 ) -> list[str]:
     """The sites that aren't here, but may still come and train."""
     holders = [seat.site for seat in state.seats.taken.values() if seat.site]
-    missing = [name for name in state.missing if name not in state.guests]
+    missing = [name for name in state.missing if name not in state.view.guests]
     names = []
     for name in dict.fromkeys([*holders, *missing, *state.listed, *state.unseen(settings.M)]):
-        member, site = state.roster.present(name), state.sites.get(name)
+        member, site = state.view.roster.present(name), state.sites.get(name)
         is_here = member is not None and member.state != AWAY
         is_done = name in state.given_up or (site is not None and site.has_finished)
         if not (is_here or is_done):
@@ -93,22 +82,22 @@ def _awaited(
     return [name for name in names if name not in state.sites or name in absent]
 
 
-def next_deadline_s(state: SyncerState, run: RunSettings) -> float:
+def next_deadline_s(state: WorkloadState, run: RunSettings) -> float:
     """When sites that wait for another are sent home."""
     until_s = state.idle_since_s + run.max_held_s
-    return until_s if until_s > state.now_s else NEVER
+    return until_s if until_s > state.view.now_s else NEVER
 
 
-def judge(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> Ending | None:
+def judge(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, stop: Stop, may_retry: bool
+) -> Ending | None:
     """How the run ends, now that all work is merged. None if it has to train on."""
-    stop = state.stop
-    assert stop is not None, "a run only ends for a reason"
     if ledger.is_enough(state, settings, run, is_final=True):
         return Ending("complete", stop.why if stop.cause in ("trained", "stopped") else ALL_TRAINED)
     match stop.cause:
         case "stopped":
             return Ending("incomplete", stop.why)
-        case "trained" if state.spent > state.retried_at:
+        case "trained" if may_retry:
             return None
         case "trained":
             why = "the sites' last work doesn't reach the model. Check their links"

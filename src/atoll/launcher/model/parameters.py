@@ -35,8 +35,8 @@ from atoll.common.store.log.reader import read_run, read_run_in
 from atoll.common.store.log.snapshots import Kept, read_snapshot, snapshot_name
 from atoll.common.store.log.versions import stored_model
 from atoll.common.watcher import fetch_status
-from atoll.core.method.state import FINISHING, INITIAL
 from atoll.core.reasons import ENDED
+from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.run_file import read_run_file
 from atoll.launcher.config.run_folder import RunFolder, invite_at, store_of
 from atoll.learner.follower import Follower, follow_run

@@ -28,8 +28,8 @@ from atoll.common.protocol.private import replace_private
 from atoll.common.store.disk import write_whole
 from atoll.common.store.log import OtherRun
 from atoll.common.watcher import RefusedHereError, Watcher, tell_given_up
-from atoll.core.method.state import FINISHING
 from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.states import FINISHING
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.endings import ExitReason

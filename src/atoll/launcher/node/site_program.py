@@ -19,8 +19,8 @@ from atoll.common.protocol.invite import Invite
 from atoll.common.store import StoreError
 from atoll.common.store.places import store_at
 from atoll.common.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
-from atoll.core.method.state import FINISHING
 from atoll.core.reasons import ENDED
+from atoll.core.states import FINISHING
 from atoll.deleting import delete_file
 from atoll.launcher.node.endings import LEFT_EARLY, RUN_IS_OVER, Attempt, ExitReason, after_attempt
 from atoll.launcher.node.restarts import FailedStart

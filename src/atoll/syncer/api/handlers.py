@@ -46,7 +46,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import is_name
 from atoll.core.reasons import Reason
-from atoll.core.syncer.causes import ANOTHER_MODEL
+from atoll.core.troubles import ANOTHER_MODEL
 from atoll.syncer import Refusal
 from atoll.syncer.api.authorize import HEALTH, PAGE
 from atoll.syncer.api.commands import Call, Command, Result
@@ -176,8 +176,9 @@ class Handlers:
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
-        if run and run.state.sites and not run.state.length.step_size:  # no founder has a step size
-            plain["divide_batch"] = False  # it counts steps, whatever their rows
+        if run and run.state.workload.sites and not run.state.workload.length.step_size:
+            # No founder has a step size, so the run counts steps, whatever their samples.
+            plain["divide_batch"] = False
         plain["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):
             plain["checksum_key"] = self._checksum_key

@@ -16,8 +16,8 @@ from atoll.common.store.log.entries import Revoked
 from atoll.core import events as ev
 from atoll.core.messages import Standing
 from atoll.core.method.news import refusal_for
-from atoll.core.method.roster import AWAY
 from atoll.core.reasons import Reason
+from atoll.core.states import AWAY
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import BYTE_S, CHEAP_S, COSTLY_S, TimeAccount
 from atoll.syncer.driver import SyncerDriver
@@ -123,7 +123,7 @@ class Reception:
         for link in links:
             link.close(REFUSED, REVOKED)
         if run is not None and name != ANYBODY:
-            for site in [*run.state.missing, *run.state.roster.names(AWAY)]:
+            for site in [*run.state.workload.missing, *run.state.roster.names(AWAY)]:
                 if fnmatchcase(site, name):
                     run.tell(ev.RetireAsked(site))  # don't expect it back
         return saved

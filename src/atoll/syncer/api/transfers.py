@@ -42,8 +42,8 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.method.roster import Member
-from atoll.core.method.weights import MISCOUNTED
 from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.troubles import MISCOUNTED
 from atoll.syncer import Refusal, starting
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.api.accept import Connections

@@ -19,8 +19,8 @@ from atoll.common.observe.status import LearnerStatus, Status, is_at_rest
 from atoll.common.store import StoreError
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
-from atoll.core.method.roster import AWAY, BUSY, LIVE
 from atoll.core.reasons import ENDED
+from atoll.core.states import AWAY, BUSY, LIVE
 
 SAVE_EVERY_S = 10.0
 MAX_FIGURES = 2000

@@ -17,8 +17,9 @@ from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.state import HELD, OVER, READING, LearnerState
-from atoll.core.method.state import Fragment, SyncerState
+from atoll.core.method.state import Fragment
 from atoll.core.settings import ProtocolSettings
+from atoll.core.syncer.state import SyncerState
 
 RULES = {
     "counted_once": "No pseudo-gradient or token is merged into a fragment twice.",

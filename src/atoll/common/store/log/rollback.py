@@ -14,11 +14,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from atoll.common.protocol.records import unpack
 from atoll.common.store import StoreError
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import RunNotFound
 from atoll.common.store.log.chain import ALL, Chain, files_of, version_name
+from atoll.common.store.log.core_state import saved_state
 from atoll.common.store.log.entries import NewVersion, Stopped
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.snapshots import Snapshot, read_snapshot, snapshot_name
@@ -26,7 +26,6 @@ from atoll.common.store.log.values import TileReader, write_full
 from atoll.common.store.log.versions import stored_model
 from atoll.common.store.log.writer import Writer, take_from_syncer
 from atoll.core.effects import Merge
-from atoll.core.method.state import SyncerState
 from atoll.core.reasons import Reason
 from atoll.deleting import delete_stored
 from atoll.tensors.tiles import Tile
@@ -51,7 +50,7 @@ def roll_back(blobs: Blobs, number: int) -> int:
 
 
 def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
-    then: SyncerState = unpack("SyncerState", snapshot.core)
+    then = saved_state(snapshot)
     found = stored_model(read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
     facts, written, wrote_s = [], [], time.monotonic()

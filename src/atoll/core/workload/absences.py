@@ -1,0 +1,184 @@
+"""Which sites the run still expects: those that are missing, replaced, finished or retired.
+
+The run expects every site that has joined to stay until the site's loop ends on
+its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
+missing, and the run is degraded. An example: a, b and c train, and b's machine fails permanently.
+
+    b comes back, however late            nobody is missing
+    somebody types `atoll remove RUN b`   nobody is missing; two sites are expected
+    d joins, under a new name             d replaces b
+
+The last rule is for rented machines, which get a new name each time. Without it a fleet of eight
+would soon have dozens of missing sites. The site that has been missing longest is replaced first.
+If d joins while b is only away, it replaces b when b's life ends. A guest can't replace a trusted
+site, and no site can replace one whose non-IID data is known to be different. With non-IID data, a
+site whose loop has ended is missing too, because the run still needs its data.
+
+If fewer than M sites have joined so far, the run is still healthy, since it may be meant to be
+smaller. The status says how many have joined.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, replace
+from typing import assert_never
+
+from atoll.core import events as ev
+from atoll.core.method.interface import Command, Fields, MemberView, Recorder
+from atoll.core.plans import Plan
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import AWAY, GAVE_UP, INITIAL, RETIRED, TRAINING
+from atoll.core.workload import loops, shares
+from atoll.core.workload.seats import LoopEnd
+from atoll.core.workload.state import WorkloadState
+
+
+def may_replace(state: WorkloadState, new: str, old: str) -> bool:
+    """Whether a new site can stand in for a missing one, as far as anybody can tell."""
+    ours, theirs = state.sites.get(new), state.sites.get(old)
+    if old in state.listed:  # the user still has that site
+        return False
+    if theirs is None:  # a guest is missing
+        return True
+    if ours is None:  # nothing is merged with guests alone, so the run still needs that site
+        return False
+    has_non_iid_data = any(fragment.leads for fragment in state.view.fragments)
+    return not has_non_iid_data or ours.data == theirs.data
+
+
+def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:
+    """Whether a trusted site has been missing for less than `patience_s`, and may come back."""
+    return any(
+        not missing.is_done and state.view.now_s - missing.since_s < run.patience_s
+        for name, missing in state.missing.items()
+        if name not in state.view.guests
+    )
+
+
+def departure(
+    state: WorkloadState,
+    run: RunSettings,
+    member: MemberView,
+    has_left: bool,
+    why: str,
+    since_s: float,
+    out: Recorder,
+) -> Fields:
+    """The fields of a record that say whether a departing site is missed, or who replaces it."""
+    is_done = has_left and member.said.is_done
+    # Non-IID data is still needed, even if its site thinks that it is done.
+    has_share = shares.are_in_force(state, run) and member.name in state.sites
+    is_missed = not is_done or (has_share and state.view.phase == TRAINING)
+    heir = "" if has_left else _heir_of(state, member, since_s)
+    if heir:
+        out.note("heir", f"{heir} replaces {member.name}")
+    fields = {"missing": why if is_missed else "", "since_s": str(since_s), "heir": heir}
+    return fields | ({"is_done": "yes"} if is_done else {})
+
+
+def _heir_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
+    """The site that replaces a lost one, if any: a new site that joined while it was away."""
+    for candidate in state.view.roster.everybody():
+        is_free = candidate.came_s > since_s and not state.life_of(candidate).in_place_of
+        if is_free and may_replace(state, candidate.name, lost.name):
+            return candidate.name
+    return ""
+
+
+def record_command(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    command: Command,
+    was_member: bool,
+    out: Recorder,
+) -> None:
+    """Record what the user or a supervisor has said about sites."""
+    match command:
+        case ev.Listed(sites, has_own_data):
+            fields = {"sites": " ".join(sites)}
+            if has_own_data:
+                fields["has_own_data"] = "yes"
+            if spare := loops.spare(state, settings, run, sites):
+                fields["spare"] = " ".join(spare)
+            out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
+        case ev.Finished(name, steps):
+            _record_end(state, settings, run, name, steps, out, is_confirmed=True)
+        case ev.GaveUp(name):
+            fields = {"learner": name, "since_s": str(state.view.now_s)}
+            out.record("gave_up", fields, Reason("gave_up", GAVE_UP), wait=False)
+        case ev.RetireAsked(name) if was_member or name in state.missing or state.seats.of(name):
+            out.record("retired", {"learner": name}, Reason("retired", RETIRED), wait=True)
+        case ev.RetireAsked(name):
+            who = ", ".join([*state.missing, *state.view.roster.names(AWAY)]) or "nobody"
+            out.refuse(name, "not_missing", f"no missing site is named {name!r}. Missing: {who}")
+        case _:
+            assert_never(command)
+
+
+def loop_ended(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    member: MemberView,
+    num_unsent_steps: int,
+    out: Recorder,
+) -> None:
+    """A site has left because its loop has ended. Its command may still fail."""
+    if not state.length.ends_with_loops(run):
+        return
+    steps = member.own_steps
+    # A script may overwrite its weights after its loop, as with an EMA, and then can't send its
+    # last round. If only the loop's end shows its length, that round isn't part of it.
+    if not state.plan_of(member).job.total_steps:
+        steps -= min(num_unsent_steps, settings.H)
+    _record_end(state, settings, run, member.name, steps, out, is_confirmed=False)
+
+
+def _record_end(
+    state: WorkloadState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    name: str,
+    steps: int,
+    out: Recorder,
+    is_confirmed: bool,
+) -> None:
+    seat = state.seats.of(name)
+    if seat is None or name not in state.sites or state.view.phase not in (INITIAL, TRAINING):
+        return
+    has_same_end = seat.end is None or seat.end.is_confirmed or not is_confirmed
+    if state.sites[name].has_finished and has_same_end:
+        return
+    if state.length.ends_with_loops(run):
+        end = loops.end_of(state, name, steps, is_confirmed)
+        # A seat's first end says how long its loop is, unless this one shows it to be early.
+        if seat.end is not None and (end.is_early or not seat.end.is_early):
+            end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
+    else:
+        # A trainer that saw no gain because merging was paused hasn't really stopped early.
+        is_paused = any(
+            _pauses_merging(state, each) for each in shares.absent(state, settings, run)
+        )
+        is_early = _has_stopped_early(seat.plan, steps) and not is_paused
+        end = LoopEnd(0.0, 0, is_early, is_confirmed=True)
+    fields = {"learner": name, "end": json.dumps(asdict(end))}
+    if shares.are_in_force(state, run):
+        fields["is_needed"] = "yes"
+    out.record("finished", fields, Reason("finished", f"{name}'s loop has ended"), wait=False)
+
+
+def _has_stopped_early(plan: Plan, steps: int) -> bool:
+    """Whether a trainer has decided to stop. One that has only run out of steps hasn't."""
+    own_lengths = plan.job.total_steps, plan.assignment.steps
+    has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
+    return all(own_lengths) and not (plan.job.ends_itself or has_run_out)
+
+
+def _pauses_merging(state: WorkloadState, absent: str) -> bool:
+    """Whether merges wait for this absent site. They don't if it has stopped early too."""
+    missing, seat = state.missing.get(absent), state.seats.of(absent)
+    has_ended = missing is not None and missing.is_done and not missing.has_given_up
+    return not has_ended or (seat is not None and seat.end is not None and not seat.end.is_early)

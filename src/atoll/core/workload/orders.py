@@ -1,0 +1,91 @@
+"""What a site is told to do next: which data to read, at which learning rate, and when to stop."""
+
+from __future__ import annotations
+
+from atoll.core import messages as msg
+from atoll.core.method.interface import MemberView, Recorder
+from atoll.core.reasons import ENDED, Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import FINISHING
+from atoll.core.workload import learning_rate, loops, progress, slices
+from atoll.core.workload.leases import MOST_AHEAD, fields_of
+from atoll.core.workload.state import WorkloadState
+
+
+def progress_for(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
+) -> msg.RunProgress:
+    """What this learner is told about the run."""
+    skipped, length = state.length.skipped(run), state.length.total(run)
+    site, book = state.sites.get(member.name), state.leases
+    seat = site.seat if site else member.incarnation
+    lease_items = book.size and book.size * book.span_for(state.plan_of(member))
+    stretches = loops.stretches_for(state, run, member)
+    return msg.RunProgress(
+        merged=state.length.in_config_steps(skipped + min(state.view.spent, length), run),
+        budget=max(1, state.length.in_config_steps(skipped + length, run)),
+        in_steps=run.unit == "steps",
+        sync_interval=state.view.needed_steps,
+        done=state.done,
+        done_step=member.step + member.said.steps_ahead if member.step else 0,
+        step_share=progress.step_share(state, run, member),
+        must_stop=progress.must_stop(state, member),
+        scaling=learning_rate.of_member(state, settings, run, member),
+        part=state.life_of(member).part,
+        stretches=stretches,
+        position=slices.position_of(state, seat) if stretches else 0,
+        seat=seat,
+        stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
+        added_at=tuple(state.seats.added_at),
+        lease_items=min(book.items, lease_items) if state.has_leases_for(member, run) else 0,
+        leases=book.to_read(member.incarnation),
+        skipped=state.length.in_config_steps(skipped, run),
+        adds_up=state.length.adds_up and not run.budget,
+        extent=state.extent,
+    )
+
+
+def grant_leases(state: WorkloadState, run: RunSettings, member: MemberView, out: Recorder) -> None:
+    """Grant leases until the site has its reserve. It hears of each once that is on disk."""
+    book, said, incarnation = state.leases, member.said, member.incarnation
+    book.begin(incarnation, said.lease, said.step)
+    if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member, run):
+        return
+    reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
+    for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
+        span = book.span_for(state.plan_of(member))
+        readers = [other for other in state.view.trusted() if state.has_leases_for(other, run)]
+        is_finest = all(span <= book.span_for(state.plan_of(other)) for other in readers)
+        lease = book.grant(incarnation, span, takes_rests=is_finest)
+        fields = {
+            "lease": str(lease.number),
+            **fields_of(lease),
+            "learner": member.name,
+            "incarnation": str(incarnation),
+        }
+        reason = Reason("lease", f"lease {lease.number} for {member.name}")
+        out.record("lease", fields, reason, wait=True)
+
+
+def end_leases(state: WorkloadState, member: MemberView, with_ordered: bool, out: Recorder) -> None:
+    """End the leases whose work is in every fragment, or will be after the ordered merges."""
+    if not state.leases.held_by(member.incarnation):
+        return
+    step = state.view.merged_step(member.name, with_ordered)
+    for lease in state.leases.merged_by(member.incarnation, step):
+        reason = Reason("read", f"lease {lease.number} is merged into every fragment")
+        out.record("read", fields_of(lease), reason, wait=False)
+
+
+def record_stream_position(
+    state: WorkloadState, settings: ProtocolSettings, member: MemberView, out: Recorder
+) -> None:
+    """Write down how far a site has read in its stream: every H steps, and when it stops."""
+    site, row = state.sites.get(member.name), member.said.received.stream_row
+    if site is None or row in (0, state.seats.rows.get(site.seat)):
+        return
+    life = state.life_of(member)
+    if member.step >= life.seated_step + settings.H or member.has_stopped or member.said.leaving:
+        life.seated_step = member.step
+        reason = Reason("seat", f"{member.name} has read {row} rows of its stream")
+        out.record("seat", {"seat": str(site.seat), "row": str(row)}, reason, wait=False)

@@ -1,0 +1,255 @@
+"""How the log's records change the workload's state. The same code runs live and after a restart.
+
+    incarnation, departed      a life has begun, or has ended
+    phase                      the run has entered a phase
+    listed                     `atoll up` has started these sites         `absences.py`
+    finished, retired, gave_up a site won't be back
+    lease, read                samples were leased, or are in the model   `leases.py`
+    seat                       how far a seat has read in its stream      `seats.py`
+    loop, slices               a plain loop's seat, and its slices        `loops.py`, `slices.py`
+    non-iid                    the data has turned out to be non-IID      `shares.py`
+
+The method applies each record after this module, so `state.view` shows the run as it was before.
+"""
+
+from __future__ import annotations
+
+import json
+
+from atoll.core.bounded import remember
+from atoll.core.events import NEVER
+from atoll.core.job import BatchSlice
+from atoll.core.method.interface import Fields, MemberView
+from atoll.core.plans import NO_PLAN, Plan
+from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core.scaling import outer_momentum
+from atoll.core.settings import ProtocolSettings
+from atoll.core.states import GAVE_UP, INITIAL, LEFT, TRAINING
+from atoll.core.workload import absences
+from atoll.core.workload.iid import RecentLosses, Signs
+from atoll.core.workload.leases import LeaseBook, blocks_in
+from atoll.core.workload.length import EDITS
+from atoll.core.workload.seats import LoopEnd, Seat
+from atoll.core.workload.state import Life, Loops, Missing, SlicePlan, TrustedSite, WorkloadState
+
+
+def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: Fields) -> None:
+    """Apply a record of any kind."""
+    match kind:
+        case "incarnation":
+            _begin_life(state, settings.M, fields)
+        case "departed":
+            _end_life(state, fields)
+        case "phase":
+            _enter_phase(state, fields)
+        case "listed":
+            _list_sites(state, fields)
+        case "finished":
+            _finish(state, fields)
+        case "retired":
+            state.missing.pop(fields["learner"], None)
+            state.seats.vacate(fields["learner"])
+        case "gave_up":
+            absence = Missing(float(fields["since_s"]), GAVE_UP, is_done=True, has_given_up=True)
+            remember(state.missing, fields["learner"], absence)
+            state.seats.doubt_end_of(fields["learner"])
+        case "lease":
+            state.leases.saved(int(fields["lease"]), int(fields["incarnation"]), blocks_in(fields))
+        case "read":
+            state.leases.remove(blocks_in(fields))
+        case "seat":
+            state.seats.rows[int(fields["seat"])] = int(fields["row"])
+        case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
+            _seat_loop(state, settings.P, fields)
+        case "slices":
+            _divide(state, fields)
+        case "non-iid":
+            state.non_iid_why, state.length.extra = fields["why"], int(fields["extra"])
+
+
+def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
+    view, name = state.view, fields["learner"]
+    old = view.roster.members.get(name)
+    if old is not None and old.incarnation > int(fields["incarnation"]):
+        return  # another process was faster
+    is_new, is_new_process = (
+        name not in view.processes,
+        view.processes.get(name) != fields["process"],
+    )
+    if is_new_process and name in state.sites:
+        state.sites[name].begin_process()
+    life = Life(Plan.from_record(fields), fields.get("training", ""))
+    if old is not None:
+        life.in_place_of = state.life_of(old).in_place_of
+        state.forget(old)
+    state.lives[name] = life
+    if "guest" in fields:
+        state.sites.pop(name, None)  # the name may have been a trusted site's
+    else:
+        _note_trusted_site(state, M, name, is_new)
+    if is_new:
+        replaceable = (other for other in state.missing if absences.may_replace(state, name, other))
+        life.in_place_of = next(replaceable, "")
+    state.missing.pop(life.in_place_of if is_new else name, None)
+    if name not in state.sites:
+        return
+    if view.phase != ENDED or fields["role"] == EDITS:  # otherwise it only gets the final model
+        _take_seat(state, name, is_new_process)
+    elif is_new:
+        state.sites[name].is_too_late = True
+    if "furthest_row" in fields:
+        state.seats.take_stream(state.sites[name].seat, M, int(fields["furthest_row"]))
+    _follow_plan(state, name, fields)
+    if (seat := state.seats.of(name)) and seat.plan.job.epochs:
+        seat.dataset = state.length.dataset_of(name, state.length.plans.get(name, seat.plan))
+
+
+def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) -> None:
+    life = state.lives[name]
+    if not state.sites:
+        state.first_training, state.outer_momentum = life.training, outer_momentum(M)
+    site = state.sites.get(name) or TrustedSite(signs=Signs(joined_at=state.view.spent))
+    plan = life.plan or NO_PLAN
+    if life.plan is not None or state.view.phase != ENDED:  # otherwise it only gets the final model
+        site.plan, site.step_size = life.plan, plan.assignment.step_size
+        site.data, site.rows = plan.job.data.digest, plan.job.data.num_rows
+    remember(state.sites, name, site)
+    if is_new:  # with its data in the model, the others' losses may rise
+        for other in state.sites.values():
+            other.losses = RecentLosses()
+
+
+def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
+    """A site keeps its seat, unless another has got it meanwhile. Otherwise it inherits the first
+    free seat that had the same data, or gets a new one.
+    """
+    plan, taken = state.lives[name].plan or NO_PLAN, state.seats.taken
+    here = [member.name for member in state.view.roster.everybody()]
+    expected = {*here, *state.missing, *state.listed}
+    in_use = {state.sites[other.name].seat for other in _trusted_beside(state, name)}
+    own = [number for number, seat in taken.items() if seat.site == name]
+    free = [
+        number
+        for number, seat in sorted(taken.items())
+        if seat.site not in expected and number not in in_use and seat.end is None
+        if not seat.plan.job.data.differs_from(plan.job.data)
+    ]
+    number = next(iter(own or free), min({*range(len(taken) + 1)} - taken.keys()))
+    seat, site = taken.setdefault(number, Seat(plan=plan)), state.sites[name]
+    state.length.hand_over(seat.dataset, name)
+    site.is_too_late = False
+    if is_new_process:
+        state.seats.doubt_end_of(name)
+        site.has_finished = seat.is_whole = False
+        if not plan.assignment.ends_itself:
+            seat.end = None
+    is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
+    seat.site, seat.plan, site.seat = name, seat.plan if is_resumed else plan, number
+
+
+def _trusted_beside(state: WorkloadState, name: str) -> list[MemberView]:
+    return [member for member in state.view.trusted() if member.name != name]
+
+
+def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
+    """Take the run's length and its leased dataset from a trusted site, if the record says so."""
+    plan, planned = state.lives[name].plan, state.length.planned
+    state.length.follow(name, plan, fields["role"], fields["data"], state.view.now_s)
+    if plan is None:
+        return
+    is_longer = state.length.planned > planned and fields["role"] == EDITS
+    is_alone = not any(other.connected for other in _trusted_beside(state, name))
+    if is_longer and plan.assignment.ends_itself and is_alone:
+        state.loops = Loops()  # longer loops start from their beginning
+        state.seats.taken = {state.sites[name].seat: Seat(name, plan)}
+    is_free = not state.leases.items or "replaces_data" in fields
+    if "lease_items" in fields and is_free:
+        data, size = plan.job.data, int(fields["lease_items"])
+        number = state.leases.next_number
+        state.leases = LeaseBook(data.num_rows, size, data.key, next_number=number)
+        turn, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
+        state.leases.num_dealt = turn * state.leases.blocks_per_pass + row // size
+
+
+def _end_life(state: WorkloadState, fields: Fields) -> None:
+    member = state.view.roster.current(fields["learner"], int(fields["incarnation"]))
+    if member is None:
+        return
+    heir = state.view.roster.members.get(fields.get("heir", ""))
+    if heir is not None:
+        state.life_of(heir).in_place_of = member.name
+        if not state.plan_of(member).job.data.differs_from(state.plan_of(heir).job.data):
+            state.seats.vacate(member.name)
+    elif fields.get("missing"):
+        missing = Missing(float(fields["since_s"]), fields["missing"], is_done="is_done" in fields)
+        remember(state.missing, member.name, missing)
+    if fields["code"] != LEFT:  # otherwise its remaining work may still be merged
+        state.forget(member)
+
+
+def _enter_phase(state: WorkloadState, fields: Fields) -> None:
+    old, new = state.view.phase, fields["phase"]
+    if old == INITIAL and new != SUSPENDED:
+        state.length.founded_s = state.view.now_s
+        if initialiser := state.sites.get(fields.get("initialiser", "")):
+            state.length.begin_with(initialiser.plan or NO_PLAN)
+    if old != INITIAL and new in (INITIAL, TRAINING):  # the run goes on
+        state.held_since_s = state.idle_since_s = NEVER
+
+
+def _finish(state: WorkloadState, fields: Fields) -> None:
+    name, site = fields["learner"], state.sites[fields["learner"]]
+    end = LoopEnd(**json.loads(fields["end"]))
+    site.has_finished = end.is_final
+    state.seats.taken[site.seat].end = end
+    for seat in state.seats.taken.values() if end.is_final else ():
+        seat.is_whole &= not seat.began_at  # it only led because the end was unknown
+    if end.is_final and "is_needed" not in fields:
+        state.missing.pop(name, None)
+
+
+def _list_sites(state: WorkloadState, fields: Fields) -> None:
+    names, spare = fields["sites"].split(), fields.get("spare", "").split()
+    for name in state.listed:
+        if name not in names:
+            state.seats.vacate(name)
+            if name not in state.view.processes:
+                state.missing.pop(name, None)
+    state.listed, state.lists_own_data = names, "has_own_data" in fields
+    state.idle_since_s = NEVER
+    for name in names:  # `atoll up` tells us again if it leaves a finished site alone
+        if name in state.sites:
+            state.sites[name].has_finished = name in spare
+        if name in state.given_up:
+            state.missing[name] = Missing(state.view.now_s, "it is being started again")
+
+
+def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
+    name, number = fields["learner"], int(fields["seat"])
+    site = state.sites[name]
+    if number != site.seat:
+        old = state.seats.taken[site.seat]
+        reached = int(fields["left_at"])
+        old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
+        old.site, old.is_whole, site.seat = "", False, number
+        state.seats.taken.setdefault(number, Seat(name, old.plan, old.dataset)).site = name
+    seat = state.seats.taken[number]
+    seat.is_whole, seat.began_at = "is_whole" in fields, float(fields["began_at"])
+    state.loops.have_begun_again |= seat.is_whole and seat.began_at > 0
+    if "on_time_s" in fields:
+        state.loops.began_s = float(fields["on_time_s"])
+
+
+def _divide(state: WorkloadState, fields: Fields) -> None:
+    new = [
+        SlicePlan(first_row, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
+        for first_row, period, slices in json.loads(fields["divisions"])
+    ]
+    loops = state.loops
+    kept = [division for division in loops.divisions if division.first_row < new[0].first_row]
+    loops.divisions = [*kept, *new]
+    for number, seat in state.seats.taken.items():
+        seat.is_whole &= number in new[0].slices  # its loop will skip batches
+    for division in new:
+        starts = [part.start for part in division.slices.values()]
+        loops.have_overlapped |= starts.count(0) > 1

@@ -1,0 +1,192 @@
+"""`JobWorkload` answers the method's questions. `method/interface.py` documents each of them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+
+from atoll.core.effects import Credit, Merge, MergeTerm
+from atoll.core.events import NEVER
+from atoll.core.messages import RunProgress, Standing
+from atoll.core.method.interface import (
+    Command,
+    Fields,
+    FragmentView,
+    MemberView,
+    Recorder,
+    Rejection,
+    Weighed,
+)
+from atoll.core.reasons import Reason
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import Ending, Stop
+from atoll.core.workload import (
+    absences,
+    batch_check,
+    joining,
+    learning_rate,
+    loops,
+    merges,
+    orders,
+    progress,
+    records,
+    shares,
+    verdict,
+)
+from atoll.core.workload.state import WorkloadState
+
+
+class JobWorkload:
+    """Implements `Workload`. The rules are in the modules that it calls."""
+
+    def __init__(self, state: WorkloadState, settings: ProtocolSettings, run: RunSettings):
+        self.state = state
+        self.settings = settings
+        self.run = run
+        self._before: joining.Before | None = None
+        """Set by the record of a new life, for the call of `on_join` that follows it."""
+
+    # ------------------------------------------------------------ may this site join?
+
+    def is_listed(self, name: str) -> bool:
+        return name in self.state.listed
+
+    def why_no_length(self, said: Standing) -> Reason | None:
+        return joining.why_no_length(self.state, self.run, said)
+
+    def admit(self, said: Standing) -> Fields | Rejection | None:
+        return joining.admit(self.state, self.settings, self.run, said)
+
+    def check_batches(self, member: MemberView) -> Rejection | None:
+        return batch_check.check(self.state, self.run, member)
+
+    # ------------------------------------------------------------ what does it do next?
+
+    def orders_for(self, member: MemberView) -> RunProgress:
+        return orders.progress_for(self.state, self.settings, self.run, member)
+
+    def warning_for(self, member: MemberView) -> str:
+        return loops.warning_for(self.state, self.run, member)
+
+    def refresh_orders(self, out: Recorder) -> None:
+        if self.state.view.now_s >= self.state.scaled_s + learning_rate.EVERY_S:
+            loops.update(self.state, self.settings, self.run, out)
+            learning_rate.update(self.state, self.settings, self.run, out)
+
+    def hand_out_data(self, member: MemberView, out: Recorder) -> None:
+        orders.grant_leases(self.state, self.run, member, out)
+        orders.record_stream_position(self.state, self.settings, member, out)
+
+    def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:
+        orders.end_leases(self.state, member, with_ordered, out)
+
+    def free_data(self, member: MemberView) -> None:
+        self.state.leases.give_back(member.incarnation)
+
+    # ------------------------------------------------------------ what does its work count?
+
+    def weigh(self, fragment: FragmentView, terms: Sequence[MergeTerm]) -> Weighed | None:
+        if not shares.sharing(self.state, self.run):
+            return None
+        return shares.counted(self.state, self.settings, self.run, fragment, terms)
+
+    def credit(self, term: MergeTerm, num_tokens: int) -> Credit:
+        return merges.credit(self.state, self.run, term, num_tokens)
+
+    # ------------------------------------------------------------ what pace does the run need?
+
+    def length(self) -> int:
+        return self.state.length.total(self.run)
+
+    def duration_s(self, training: Sequence[MemberView]) -> float:
+        if self.run.unit == "steps":
+            per_s = math.fsum(self.state.worth_of(member) / member.step_s for member in training)
+        else:
+            per_s = math.fsum(member.tokens_per_s for member in training)
+        return self.length() / per_s if per_s and self.length() else math.inf
+
+    def needs_every_site(self) -> bool:
+        return shares.are_in_force(self.state, self.run)
+
+    def is_merging_paused(self) -> bool:
+        return self.state.held_since_s != NEVER
+
+    def expects_a_site_back(self) -> bool:
+        return absences.expects_a_site_back(self.state, self.run)
+
+    # ------------------------------------------------------------ is the run over?
+
+    def update_progress(self, out: Recorder) -> None:
+        before = self.state.is_trained, self.state.resting
+        progress.update(self.state, self.settings, self.run)
+        if (self.state.is_trained, self.state.resting) != before:
+            out.notify(self.state.view.roster.members)
+
+    def why_stop(self) -> Stop | None:
+        return verdict.why_stop(self.state, self.settings, self.run)
+
+    def judge(self, stop: Stop, may_retry: bool) -> Ending | None:
+        return verdict.judge(self.state, self.settings, self.run, stop, may_retry)
+
+    def next_deadline_s(self) -> float:
+        return verdict.next_deadline_s(self.state, self.run)
+
+    # ------------------------------------------------------------ what has happened
+
+    def apply(self, kind: str, fields: Fields) -> None:
+        if kind == "incarnation":
+            self._before = joining.before_life(self.state, self.run, fields)
+        records.apply(self.state, self.settings, kind, fields)
+
+    def on_join(self, member: MemberView, out: Recorder) -> Mapping[str, str]:
+        assert self._before is not None, "a life begins with a record"
+        return joining.joined(self.state, self.settings, self.run, member, self._before, out)
+
+    def on_step(self, member: MemberView, num_steps: int) -> None:
+        state, said, site = self.state, member.said, self.state.sites.get(member.name)
+        if site is None:  # a guest
+            return
+        loops.note_report(state, self.run, member)
+        if said.step_s:
+            site.timed_work += num_steps * progress.step_worth(state, self.run, member)
+            site.timed_s += num_steps * said.step_s
+        if "loss" in said.figures:
+            site.losses.add(said.figures["loss"])
+            if shares.is_open(state, self.run):
+                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
+
+    def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
+        progress.set_unmerged(self.state, self.run, member, amounts)
+
+    def on_version(self, merge: Merge, spent_before: int, is_recovered: bool) -> None:
+        merges.count(self.state, self.run, merge, spent_before, is_recovered)
+
+    def on_cosines(self, merge: Merge, cosines: Iterable[tuple[str, float]], out: Recorder) -> None:
+        merges.watch(self.state, self.settings, self.run, merge, cosines, out)
+
+    def on_reconnect(self) -> None:
+        self.state.held_since_s = NEVER
+
+    def on_departure(
+        self, member: MemberView, has_left: bool, why: str, since_s: float, out: Recorder
+    ) -> Fields:
+        return absences.departure(self.state, self.run, member, has_left, why, since_s, out)
+
+    def on_loop_end(self, member: MemberView, num_unsent_steps: int, out: Recorder) -> None:
+        absences.loop_ended(self.state, self.settings, self.run, member, num_unsent_steps, out)
+
+    def on_forget(self, member: MemberView) -> None:
+        self.state.forget(member)
+
+    def on_command(self, command: Command, was_member: bool, out: Recorder) -> None:
+        absences.record_command(self.state, self.settings, self.run, command, was_member, out)
+
+    def on_restart(self) -> None:
+        state = self.state
+        state.unmerged, state.idle_since_s = 0.0, NEVER
+        for life in state.lives.values():
+            life.unmerged, life.timed_s = 0.0, NEVER
+        incarnations = {member.incarnation for member in state.view.roster.members.values()}
+        for incarnation in list(state.leases.by_life):
+            if incarnation not in incarnations:
+                state.leases.give_back(incarnation)
