@@ -97,13 +97,13 @@ def learn(
     trainers, before_bytes = thread_times(), peak_bytes(os.getpid())
     with join(model, invite=invite, name="a") as learner:
         together: Any = learner._processes  # noqa: SLF001  # only it has these figures
-        jobs, joined_bytes = together.jobs, pretend_gpu.allocated["now"]
-        weights = [each.detach().view(-1, WIDTH // 8) for each in jobs.model.tensors.values()]
-        num_fragments, own_s, step = len(jobs.versions), 0.0, 0
+        operations, joined_bytes = together.operations, pretend_gpu.allocated["now"]
+        weights = [each.detach().view(-1, WIDTH // 8) for each in operations.model.tensors.values()]
+        num_fragments, own_s, step = len(operations.versions), 0.0, 0
         marks: list[list[float]] = []
         while len(marks) < 2:
             due_s, began_s = time.monotonic() + asked.step_s, time.thread_time()
-            jobs.model.before_writing()  # as an optimizer does
+            operations.model.before_writing()  # as an optimizer does
             for each in weights[step % 4 :: 4]:
                 each.add_((1e-3 * torch.randn(WIDTH // 8)).to(each.device, each.dtype))
             own_s, step = own_s + time.thread_time() - began_s, step + 1
@@ -114,7 +114,7 @@ def learn(
                 counts = time.process_time() - own_s, in_step_s, sum(together.ranks.num_bytes)
                 marks.append([learner.version / num_fragments, step, *counts])
     rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*marks, strict=True))
-    near_bytes = jobs.model.num_buffers * jobs.model.buffer_bytes
+    near_bytes = operations.model.num_buffers * operations.model.buffer_bytes
     held = sum(each.numel() for each in weights)
     figures = {
         "through_rank_0": num_bytes / rounds / numel * (rank == 0),

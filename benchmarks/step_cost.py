@@ -38,7 +38,7 @@ from torch import nn
 import atoll
 from atoll.common.protocol.invite import write_invite
 from atoll.launcher.config.run_folder import free_port
-from atoll.learner.distributed.operations import CutJob, Job, Jobs
+from atoll.learner.distributed.operations import CutOperation, Operation, Operations
 from atoll.learner.learner import Learner
 
 SEED = 0
@@ -85,15 +85,15 @@ class Boundaries:
         self.seen: list[tuple[int, int]] = []
 
     def watch(self) -> None:
-        carry_out = Jobs.carry_out
+        carry_out = Operations.carry_out
 
-        def watched(island: Jobs, jobs: int) -> list[Job]:
-            done = carry_out(island, jobs)
-            num_cuts = sum(isinstance(job, CutJob) for job in done)
+        def watched(island: Operations, operations: int) -> list[Operation]:
+            done = carry_out(island, operations)
+            num_cuts = sum(isinstance(operation, CutOperation) for operation in done)
             self.seen.append((num_cuts, len(done) - num_cuts))
             return done
 
-        Jobs.carry_out = watched  # type: ignore[method-assign,assignment]
+        Operations.carry_out = watched  # type: ignore[method-assign,assignment]
 
     def last(self) -> tuple[int, int]:
         """The numbers of cuts and installs since the last call."""

@@ -41,13 +41,13 @@ def main() -> None:
             optimizer.step()
             if not learner.step(tokens=8, loss=loss.detach()):
                 break
-            jobs = learner._processes.jobs
-            for fragment, version in enumerate(jobs.versions):
+            operations = learner._processes.operations
+            for fragment, version in enumerate(operations.versions):
                 # Until every fragment has been merged, `merged` may show the learner's own model.
-                if held.get(fragment) != version and min(jobs.versions) > 0:
+                if held.get(fragment) != version and min(operations.versions) > 0:
                     held[fragment] = version
                     with learner.merged():
-                        values = gather(jobs.model.layout, fragment, tensors_of(model))
+                        values = gather(operations.model.layout, fragment, tensors_of(model))
                     print(json.dumps([fragment, version, digest_of(values)]), file=out)
             time.sleep(0.01)  # the step time
     print(json.dumps({"left": name}), file=record.open("a"))

@@ -787,7 +787,7 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
         for _ in range(5):
             chain.move_to(chain.published.values - 1e-3, syncer.downlink)
             syncer.publish(0)
-            syncer.wait(lambda: bool(learner._processes.jobs.ready))
+            syncer.wait(lambda: bool(learner._processes.operations.ready))
             optimizer.step()
             assert learner.step(tokens=1)
 
@@ -875,7 +875,7 @@ def test_heartbeats_continue_while_an_install_is_prepared(
         is_preparing.set()
         may_finish.wait()
 
-    monkeypatch.setattr(learner._processes.jobs.shard, "prepare", slowly)
+    monkeypatch.setattr(learner._processes.operations.shard, "prepare", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
     syncer.publish(0)

@@ -26,9 +26,14 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.launcher.config.run_folder import RunFolder, free_port
 from atoll.learner.distributed.devices import has_streams
-from atoll.learner.distributed.operations import CutJob, InstallJob, Job, Jobs
+from atoll.learner.distributed.operations import (
+    CutOperation,
+    InstallOperation,
+    Operation,
+    Operations,
+)
 from atoll.learner.distributed.ranks import Alone, Ranks
-from atoll.learner.distributed.setup import jobs_for
+from atoll.learner.distributed.setup import operations_for
 from atoll.learner.distributed.weights import Weights, reshard
 from atoll.learner.driver import Channel
 from atoll.learner.join import join
@@ -248,46 +253,48 @@ def time_stages(device: torch.device, params: int) -> Timed:
         mesh = init_device_mesh(device.type, (ranks.size,))
         tensor = DTensor.from_local(local, mesh, [Shard(0)])
     layout, channel = Layout.from_tensors({"weight": tensor}, 1), Channel()
-    jobs = jobs_for(ranks, layout, Weights({"weight": tensor}), channel)
+    operations = operations_for(ranks, layout, Weights({"weight": tensor}), channel)
     FASTEST.expect(params)
     FASTEST.settle()
     tiles = layout.tiles[0] if ranks.is_first else ()
 
-    def timed(job: Job) -> float:
+    def timed(operation: Operation) -> float:
         ranks.exchange(None)
         began_s = time.monotonic()
-        _carry_out(jobs, job if ranks.is_first else None, channel)
+        _carry_out(operations, operation if ranks.is_first else None, channel)
         return max(ranks.exchange(time.monotonic() - began_s)) / layout.numel  # type: ignore[no-any-return]
 
-    jobs.start()
+    operations.start()
     try:
         zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
-        timed(InstallJob(0, "set", Update(0, "", zeros)))
+        timed(InstallOperation(0, "set", Update(0, "", zeros)))
         found = []
         for version in range(1, 4):
             local.normal_()
-            jobs.spent_s.clear()
-            cut = CutJob(0, codec="int4")
+            operations.spent_s.clear()
+            cut = CutOperation(0, codec="int4")
             cut_s = timed(cut)
             files = cut.files.result() if ranks.is_first else []
             updates = [TileUpdate(None, (file,)) for file in files]
-            install_s = timed(InstallJob(0, "keep", Update(version, "", updates), cut, 1.0))
-            stages_s = {name: spent_s / layout.numel for name, spent_s in jobs.spent_s.items()}
+            install_s = timed(InstallOperation(0, "keep", Update(version, "", updates), cut, 1.0))
+            stages_s = {
+                name: spent_s / layout.numel for name, spent_s in operations.spent_s.items()
+            }
             found.append(Timed(cut_s, install_s, stages_s, FASTEST.trouble))
         return min(found, key=lambda timing: timing.cut_s + timing.install_s)
     finally:
-        jobs.stop(LIMIT_S)
+        operations.stop(LIMIT_S)
 
 
-def _carry_out(jobs: Jobs, job: Job | None, channel: Channel) -> None:
-    if job is not None:
-        jobs.order(job)
-    while not jobs.ready:
+def _carry_out(operations: Operations, operation: Operation | None, channel: Channel) -> None:
+    if operation is not None:
+        operations.order(operation)
+    while not operations.ready:
         channel.wake.wait(LIMIT_S)
         channel.wake.clear()
         channel.check()
-    jobs.carry_out(1)
-    jobs.settle()
+    operations.carry_out(1)
+    operations.settle()
     channel.check()
 
 

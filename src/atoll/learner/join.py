@@ -46,7 +46,7 @@ from atoll.learner.data import DataGroup
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import ShardDescription
-from atoll.learner.distributed.setup import jobs_for, saved_versions
+from atoll.learner.distributed.setup import operations_for, saved_versions
 from atoll.learner.distributed.together import Together
 from atoll.learner.distributed.weights import Weights, modules_of, reshard
 from atoll.learner.distributed.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
@@ -166,7 +166,7 @@ def join_with(
         if local.engine is not None and plan.assignment.accumulation < plan.job.accumulation:
             ranks.agreed(lambda: set_accumulation(local.engine, plan.assignment.accumulation))
     processes = _make_processes(ranks, local, run, name, options, plan)
-    access = processes.jobs.model
+    access = processes.operations.model
     # With `params`, or with ZeRO, what is merged aren't the model's own parameters.
     described = local.model if local.params is None and not local.engine else None
     # ZeRO's optimizer has flat copies of many tensors, which the checks can't compare with those.
@@ -241,7 +241,7 @@ def _hook_optimizers(
     scaled: Sequence[ScaledSteps],
 ) -> list[RemovableHandle]:
     """Register all hooks that a learner needs. It removes them when it closes."""
-    access = processes.jobs.model
+    access = processes.operations.model
     hooks = []
     with suppress(AttributeError):  # some wrappers skip Optimizer.__init__, and have no hooks
         if optimizers and isinstance(processes, Together):
@@ -565,37 +565,39 @@ def _make_processes(
     options: SiteOptions,
     plan: Plan | None,
 ) -> OneProcess | Together:
-    """Create the object that does the driver's jobs in this process."""
+    """Create the object that does the driver's operations in this process."""
     channel = Channel()
     folder = None
     if options.checkpoint is not None:
         folder = options.checkpoint / f"{name}.{ranks.rank}.model"
-    jobs = jobs_for(ranks, run.layout, ranks.agreed(local.weights), channel, run.run_id, folder)
-    saved = saved_versions(ranks, jobs)
-    jobs.saved.description = ShardDescription(
+    operations = operations_for(
+        ranks, run.layout, ranks.agreed(local.weights), channel, run.run_id, folder
+    )
+    saved = saved_versions(ranks, operations)
+    operations.saved.description = ShardDescription(
         run=run.name,
         run_id=run.run_id,
         rank=ranks.rank,
         num_processes=ranks.size,
-        boxes=dict(jobs.model.division.boxes[ranks.rank]),
+        boxes=dict(operations.model.division.boxes[ranks.rank]),
         layout=run.layout.to_dict(),
         files=run.files,
     )
-    start = _start_of(ranks, local, run, jobs.model.tensors)
+    start = _start_of(ranks, local, run, operations.model.tensors)
     driver = None
     if run.endpoint is not None:
-        process = _process_name(jobs.model.device, ranks.size)
+        process = _process_name(operations.model.device, ranks.size)
         is_rl = plan is None and run.terms.job.training == "reinforcement"
         known = Plan(assignment=Assignment(scales_rate=False)) if is_rl else plan
         training = kind_of_training(start, local.optimizers, known)
-        driver = LearnerDriver(run.endpoint, run.terms, options, jobs, channel)
+        driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
         driver.newest.update(saved)
         # Under `atoll up`, a site may only be late. Whoever starts one by hand wants to go on.
         driver.tell(JoinAsked(process, plan, not saved, training, resumes=not site.is_under_up()))
     if isinstance(ranks, Alone):
         assert driver is not None, "the first process talks to the syncer"
-        return OneProcess(jobs, driver)
-    return Together(ranks, jobs, channel, driver)
+        return OneProcess(operations, driver)
+    return Together(ranks, operations, channel, driver)
 
 
 def _close_earlier_learners(claims: set[object]) -> None:

@@ -23,7 +23,7 @@ from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.state import NON_FINITE
 from atoll.core.settings import SettingsError
-from atoll.learner.distributed.operations import CutJob, Jobs
+from atoll.learner.distributed.operations import CutOperation, Operations
 from atoll.learner.distributed.shard import NotFiniteError
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
@@ -54,8 +54,10 @@ class OwnFragment:
 class Transfers:
     """Runs the driver's uploads and downloads, and passes the results to `tell`."""
 
-    def __init__(self, transport: Transport, jobs: Jobs, tell: Callable[[object], None]):
-        self._jobs, self._layout = jobs, jobs.model.layout
+    def __init__(
+        self, transport: Transport, operations: Operations, tell: Callable[[object], None]
+    ):
+        self._operations, self._layout = operations, operations.model.layout
         self._tell = tell
         self._stopped = threading.Event()
         self._kept: dict[int, tuple[Version | None, Arrivals]] = {}
@@ -71,27 +73,27 @@ class Transfers:
 
     # ------------------------------------------------------------ pseudo-gradients
 
-    def upload(self, pseudo_gradient: PseudoGradient, job: CutJob) -> None:
-        """Send a pseudo-gradient, once it is encoded. If its job is withdrawn, stop at the next
-        tile.
+    def upload(self, pseudo_gradient: PseudoGradient, operation: CutOperation) -> None:
+        """Send a pseudo-gradient, once it is encoded. If its operation is withdrawn, stop at the
+        next tile.
         """
-        again, job.was_sent = job.was_sent, True
+        again, operation.was_sent = operation.was_sent, True
         self.transport.up.submit(
-            lambda own: self._tell(self._upload(own, pseudo_gradient, job, again))
+            lambda own: self._tell(self._upload(own, pseudo_gradient, operation, again))
         )
 
     def _upload(
-        self, own: Connection, pseudo_gradient: PseudoGradient, job: CutJob, again: bool
+        self, own: Connection, pseudo_gradient: PseudoGradient, operation: CutOperation, again: bool
     ) -> ev.Uploaded | ev.UploadFailed:
         try:
-            payload = self.encoded(job)
+            payload = self.encoded(operation)
             upload = TileUpload(
                 self._layout,
                 pseudo_gradient.fragment,
                 pseudo_gradient,
                 lambda tile: payload[tile].body,
             )
-            self.transport.upload(own, upload, lambda: not job.withdrawn, again)
+            self.transport.upload(own, upload, lambda: not operation.withdrawn, again)
         except NotFiniteError as error:
             return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", True, NON_FINITE)
         except ValueError as error:  # a garbled answer, not a broken model
@@ -102,18 +104,18 @@ class Transfers:
             return ev.UploadFailed(pseudo_gradient.id, str(error), is_final(error))
         return ev.Uploaded(pseudo_gradient.id)
 
-    def encoded(self, job: CutJob) -> list[TileFile]:
-        """Wait for a job's tiles. Raises NotFiniteError or GivenUpError."""
-        while not wait([job.files], NAP_S).done:
-            if job.withdrawn or self._stopped.is_set():
+    def encoded(self, operation: CutOperation) -> list[TileFile]:
+        """Wait for an operation's tiles. Raises NotFiniteError or GivenUpError."""
+        while not wait([operation.files], NAP_S).done:
+            if operation.withdrawn or self._stopped.is_set():
                 raise GivenUpError("this pseudo-gradient isn't needed any more")
-        return job.files.result()
+        return operation.files.result()
 
     def _own_files(self, fragment: int, of_shard: bool = False) -> list[TileFile]:
         """The exact values of the model, or else of its installed version."""
-        job = CutJob(fragment, of_shard=of_shard)
-        self._jobs.order(job)
-        files = self.encoded(job)
+        operation = CutOperation(fragment, of_shard=of_shard)
+        self._operations.order(operation)
+        files = self.encoded(operation)
         self.transport.up.note_progress()
         return [file if file.codec == "bf16" else TileFile.exact(file.values()) for file in files]
 
@@ -179,7 +181,7 @@ class Transfers:
         return digest_of_weights(digests)
 
     def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
-        """Send the own weights as the run's version 0. For `of_shard`, see `CutJob`."""
+        """Send the own weights as the run's version 0. For `of_shard`, see `CutOperation`."""
 
         def upload(own: Connection) -> None:
             try:

@@ -106,10 +106,10 @@ def main() -> None:
         record.open("a", buffering=1) as out,
     ):
         data = torch.Generator().manual_seed(learner.data_seed + data_rank)
-        jobs, fault = learner._processes.jobs, os.environ.get("FAULT", "")
+        operations, fault = learner._processes.operations, os.environ.get("FAULT", "")
         if " in " in fault:
             harm(fault)
-        held = list(jobs.versions)
+        held = list(operations.versions)
         steps, remainders = 0, set()
         for item in items(learner, how):
             remainders.add(item % 2)
@@ -123,14 +123,14 @@ def main() -> None:
                 os.kill(os.getpid(), signal.SIGTERM)  # one of them is told, and all leave
             is_on = learner.step(tokens=8, loss=loss.detach())
             steps += 1
-            for fragment in [at for at, was in enumerate(held) if was != jobs.versions[at]]:
-                held[fragment] = jobs.versions[fragment]
+            for fragment in [at for at, was in enumerate(held) if was != operations.versions[at]]:
+                held[fragment] = operations.versions[fragment]
                 with learner.merged():
                     assert (fault, dist.get_rank()) != ("evaluation", 1), "it fails alone"
                     tensors = {key: whole(each).clone() for key, each in tensors_of(model).items()}
                 # Until every fragment has been merged, that may be the learner's own model.
-                if dist.get_rank() == 0 and min(jobs.versions) > 0:
-                    digest = digest_of(gather(jobs.model.layout, fragment, tensors))
+                if dist.get_rank() == 0 and min(operations.versions) > 0:
+                    digest = digest_of(gather(operations.model.layout, fragment, tensors))
                     print(json.dumps([fragment, held[fragment], digest]), file=out)
             if not is_on:
                 break

@@ -13,7 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.distributed import setup
-from atoll.learner.distributed.operations import CutJob, InstallJob, Job, Jobs
+from atoll.learner.distributed.operations import (
+    CutOperation,
+    InstallOperation,
+    Operation,
+    Operations,
+)
 from atoll.learner.distributed.ranks import Alone
 from atoll.learner.distributed.weights import Weights
 from atoll.learner.driver import Channel
@@ -39,59 +44,65 @@ def mixed(device: str = "cpu") -> dict[str, Tensor]:
 @contextmanager
 def started(
     tensors: Mapping[str, Tensor] | nn.Module, folder: Path | None = None, run_id: str = "run"
-) -> Iterator[Jobs]:
+) -> Iterator[Operations]:
     if isinstance(tensors, nn.Module):
         layout, tensors = Layout.from_module(tensors, 1), tensors_of(tensors)
     else:
         layout = replace(Layout.from_tensors(tensors, 1), tile_numel=256)
-    jobs = setup.jobs_for(Alone(), layout, Weights(tensors), Channel(), run_id, folder)
-    jobs.start()
+    operations = setup.operations_for(Alone(), layout, Weights(tensors), Channel(), run_id, folder)
+    operations.start()
     try:
-        yield jobs
+        yield operations
     finally:
-        jobs.stop(LIMIT_S)
+        operations.stop(LIMIT_S)
 
 
-def install(jobs: Jobs, values: Tensor, rule: str = "set", version: int = 1) -> InstallJob:
-    files = [TileFile.of("fp32", packed(tile, values)) for tile in jobs.model.layout.tiles[0]]
-    return InstallJob(0, rule, Update(version, f"digest {version}", [*map(TileUpdate, files)]))
+def install(
+    operations: Operations, values: Tensor, rule: str = "set", version: int = 1
+) -> InstallOperation:
+    files = [TileFile.of("fp32", packed(tile, values)) for tile in operations.model.layout.tiles[0]]
+    return InstallOperation(
+        0, rule, Update(version, f"digest {version}", [*map(TileUpdate, files)])
+    )
 
 
-def at_one_boundary(jobs: Jobs, *ordered: Job) -> None:
-    for job in ordered:
-        jobs.order(job)
+def at_one_boundary(operations: Operations, *ordered: Operation) -> None:
+    for operation in ordered:
+        operations.order(operation)
     until_s = time.monotonic() + LIMIT_S
-    while len(jobs.ready) < len(ordered):
+    while len(operations.ready) < len(ordered):
         assert time.monotonic() < until_s
         time.sleep(0.001)
-    jobs.carry_out(len(ordered))
+    operations.carry_out(len(ordered))
 
 
-def sent(jobs: Jobs, cut: CutJob) -> Tensor:
-    return values_in(jobs.model.layout.tiles[0], [e.body for e in cut.files.result(LIMIT_S)])
+def sent(operations: Operations, cut: CutOperation) -> Tensor:
+    return values_in(operations.model.layout.tiles[0], [e.body for e in cut.files.result(LIMIT_S)])
 
 
-def holding(jobs: Jobs) -> Tensor:
-    return gather(jobs.model.layout, 0, jobs.model.tensors).cpu()
+def holding(operations: Operations) -> Tensor:
+    return gather(operations.model.layout, 0, operations.model.tensors).cpu()
 
 
 def cut_and_keep(tensors: dict[str, Tensor]) -> None:
     """With small whole numbers, which every dtype holds exactly."""
     pointers = [each.data_ptr() for each in tensors.values()]
-    with started(tensors) as jobs:
-        first = torch.randint(9, (jobs.model.layout.numel,)).float()
-        at_one_boundary(jobs, install(jobs, first))
-        assert torch.equal(holding(jobs), first)
+    with started(tensors) as operations:
+        first = torch.randint(9, (operations.model.layout.numel,)).float()
+        at_one_boundary(operations, install(operations, first))
+        assert torch.equal(holding(operations), first)
         torch._foreach_add_(list(tensors.values()), 2)
-        at_one_boundary(jobs, cut := CutJob(0, codec="fp32"))
+        at_one_boundary(operations, cut := CutOperation(0, codec="fp32"))
         torch._foreach_add_(list(tensors.values()), 3)
-        assert sent(jobs, cut).unique().tolist() == [2], "later steps don't change a cut"
-        at_one_boundary(jobs, replace(install(jobs, first + 10, "keep"), accepted=cut, scale=1.0))
-        assert torch.equal(holding(jobs), first + 13)
-        jobs.settle()
-        with jobs.model.showing(jobs.shard):
-            assert torch.equal(holding(jobs), first + 10)
-        assert torch.equal(holding(jobs), first + 13)
+        assert sent(operations, cut).unique().tolist() == [2], "later steps don't change a cut"
+        at_one_boundary(
+            operations, replace(install(operations, first + 10, "keep"), accepted=cut, scale=1.0)
+        )
+        assert torch.equal(holding(operations), first + 13)
+        operations.settle()
+        with operations.model.showing(operations.shard):
+            assert torch.equal(holding(operations), first + 10)
+        assert torch.equal(holding(operations), first + 13)
     assert pointers == [each.data_ptr() for each in tensors.values()]
 
 
@@ -102,37 +113,39 @@ def test_keep_works_in_place_in_any_dtype_and_memory_format() -> None:
 def test_cut_at_an_install_has_no_work_and_the_buffers_from_before_it() -> None:
     model = nn.BatchNorm1d(4)
     model.register_buffer("scalar", torch.tensor(0.5))
-    with started(model) as jobs:
+    with started(model) as operations:
         at_one_boundary(
-            jobs, cut := CutJob(0, codec="fp32"), install(jobs, torch.full((17,), 0.25))
+            operations,
+            cut := CutOperation(0, codec="fp32"),
+            install(operations, torch.full((17,), 0.25)),
         )
-        found = [each.unique().tolist() for each in sent(jobs, cut).split((8, 4, 4, 1))]
+        found = [each.unique().tolist() for each in sent(operations, cut).split((8, 4, 4, 1))]
         assert found == [[0.0], [0.0], [1.0], [0.5]]
-        assert holding(jobs).unique().tolist() == [0.25]
+        assert holding(operations).unique().tolist() == [0.25]
 
 
 def test_cut_before_a_prepared_install_builds_on_the_installed_version() -> None:
-    with started(mixed()) as jobs:
-        ones = torch.ones(jobs.model.layout.numel)
-        at_one_boundary(jobs, install(jobs, ones))
-        jobs.order(cut := CutJob(0, codec="fp32"))
-        jobs.order(install(jobs, 5 * ones, "keep"))
-        while len(jobs.ready) < 2:
+    with started(mixed()) as operations:
+        ones = torch.ones(operations.model.layout.numel)
+        at_one_boundary(operations, install(operations, ones))
+        operations.order(cut := CutOperation(0, codec="fp32"))
+        operations.order(install(operations, 5 * ones, "keep"))
+        while len(operations.ready) < 2:
             time.sleep(0.001)
-        jobs.carry_out(1)
-        assert not sent(jobs, cut).any()
+        operations.carry_out(1)
+        assert not sent(operations, cut).any()
 
 
 def test_more_jobs_than_rooms_take_turns() -> None:
-    with started(mixed()) as jobs:
-        cuts = [CutJob(0) for _ in range(3 * jobs.model.num_buffers)]
+    with started(mixed()) as operations:
+        cuts = [CutOperation(0) for _ in range(3 * operations.model.num_buffers)]
         for cut in cuts:
-            jobs.order(cut)
-        while not jobs.is_idle:
-            assert len(jobs.ready) <= jobs.model.num_buffers
-            jobs.carry_out(len(jobs.ready))
+            operations.order(cut)
+        while not operations.is_idle:
+            assert len(operations.ready) <= operations.model.num_buffers
+            operations.carry_out(len(operations.ready))
             time.sleep(0.001)
-        assert not any(sent(jobs, cut).any() for cut in cuts)
+        assert not any(sent(operations, cut).any() for cut in cuts)
 
 
 def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,7 +153,7 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     layout = Layout.from_tensors(tensors, 8)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)
     with pytest.raises(JoinError, match=r"needs 2\.6 GB for the process there.*1\.0 GB are free"):
-        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
+        setup.operations_for(Alone(), layout, Weights(tensors), Channel())
 
     def full(*_: object, **__: object) -> None:
         raise torch.OutOfMemoryError
@@ -148,7 +161,7 @@ def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**10)
     monkeypatch.setattr(torch, "zeros", full)
     with pytest.raises(JoinError, match=r"too full: Atoll needs 2 buffers of 0\.12 GB"):
-        setup.jobs_for(Alone(), layout, Weights(tensors), Channel())
+        setup.operations_for(Alone(), layout, Weights(tensors), Channel())
 
 
 def test_copy_that_would_crowd_the_disk_is_not_kept(
@@ -158,22 +171,22 @@ def test_copy_that_would_crowd_the_disk_is_not_kept(
     for free_bytes, is_kept in ((3 * 4096, False), (4 * 4096, True)):
         caplog.clear()
         monkeypatch.setattr(setup, "free_disk_bytes", lambda _, free=free_bytes: free)
-        with started(tensors, tmp_path / "copy") as jobs:
-            at_one_boundary(jobs, install(jobs, torch.ones(1024)))
+        with started(tensors, tmp_path / "copy") as operations:
+            at_one_boundary(operations, install(operations, torch.ones(1024)))
         assert (tmp_path / "copy").exists() == is_kept != bool(caplog.records)
     monkeypatch.setattr(setup, "free_disk_bytes", lambda _: 0)
-    with started(tensors, tmp_path / "copy") as jobs:
-        assert setup.saved_versions(Alone(), jobs), "a copy that is there already is used"
+    with started(tensors, tmp_path / "copy") as operations:
+        assert setup.saved_versions(Alone(), operations), "a copy that is there already is used"
 
 
 def test_own_values_survive_a_save_inside_an_evaluation() -> None:
     tensors = {"w": torch.zeros(1024)}
-    with started(tensors) as jobs:
-        at_one_boundary(jobs, install(jobs, torch.ones(1024)))
-        jobs.settle()
+    with started(tensors) as operations:
+        at_one_boundary(operations, install(operations, torch.ones(1024)))
+        operations.settle()
         tensors["w"] += 1
-        with jobs.model.showing(jobs.shard):
-            with jobs.model.showing(jobs.shard):
+        with operations.model.showing(operations.shard):
+            with operations.model.showing(operations.shard):
                 pass
             assert (tensors["w"] == 1).all()
         assert (tensors["w"] == 2).all()
@@ -181,13 +194,13 @@ def test_own_values_survive_a_save_inside_an_evaluation() -> None:
 
 def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None:
     tensors = {"w": torch.full((1024,), 2.0)}
-    with started(tensors) as jobs, ExitStack() as first:
+    with started(tensors) as operations, ExitStack() as first:
         with torch.inference_mode():
-            first.enter_context(jobs.model.showing(jobs.shard))
+            first.enter_context(operations.model.showing(operations.shard))
         tensors["w"].fill_(7)  # a Trainer loads its best checkpoint
-        with jobs.model.showing(jobs.shard):
+        with operations.model.showing(operations.shard):
             first.close()
-            jobs.model.release()
+            operations.model.release()
             assert (tensors["w"] == 2).all(), "its own work is what it sends when it leaves"
         assert (tensors["w"] == 7).all()
 
@@ -199,20 +212,20 @@ def test_saved_shard_is_only_used_if_it_is_sound(
     harm: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "atoll")
-    with started(mixed(), tmp_path) as jobs:
-        values = torch.randint(9, (jobs.model.layout.numel,)).float()
-        at_one_boundary(jobs, install(jobs, values, version=7))
+    with started(mixed(), tmp_path) as operations:
+        values = torch.randint(9, (operations.model.layout.numel,)).float()
+        at_one_boundary(operations, install(operations, values, version=7))
     (path,) = tmp_path.iterdir()
     body = path.read_bytes()
     harmed = {"a bit": body[:-1] + b"\1", "its version": body.replace(b"[7,", b"[8,")}
     path.write_bytes(body[:-99] if harm == "cut off" else harmed.get(harm, body))
     tensors = mixed() | ({"bias": torch.zeros(8)} if harm == "other model" else {})
-    with started(tensors, tmp_path, harm if harm == "other run" else "run") as jobs:
-        found = setup.saved_versions(Alone(), jobs)
+    with started(tensors, tmp_path, harm if harm == "other run" else "run") as operations:
+        found = setup.saved_versions(Alone(), operations)
         assert found == ({} if harm else {0: Version(7, "digest 7")})
         assert ("downloading fragment 0 instead" in caplog.text) == bool(harm)
-        with jobs.model.showing(jobs.shard):
-            assert harm or torch.equal(holding(jobs), values)
+        with operations.model.showing(operations.shard):
+            assert harm or torch.equal(holding(operations), values)
 
 
 def test_dead_driver_raises_its_cause() -> None:

@@ -55,22 +55,22 @@ INSTALLS = Installs()
 
 
 def record_installs(module: Any) -> None:
-    finish_install = module.Jobs._finish_install
+    finish_install = module.Operations._finish_install
 
-    def recording(jobs: Any, task: Any) -> None:
-        finish_install(jobs, task)
-        owned = [values.numpy() for _, values in jobs.shard.slices(task.header.fragment)]
+    def recording(operations: Any, task: Any) -> None:
+        finish_install(operations, task)
+        owned = [values.numpy() for _, values in operations.shard.slices(task.header.fragment)]
         install = {
             "site": os.environ["ATOLL_NAME"],
-            "rank": jobs._ranks.rank,
-            "num_ranks": jobs._ranks.size,
+            "rank": operations._ranks.rank,
+            "num_ranks": operations._ranks.size,
             "fragment": task.header.fragment,
             "version": task.header.version,
             "bit_sum": sum(int(values.view("<u4").sum(dtype="<u8")) for values in owned),
         }
         INSTALLS.add(install)
 
-    module.Jobs._finish_install = recording
+    module.Operations._finish_install = recording
 
 
 def braking_share(brake: Path) -> float:
@@ -87,8 +87,8 @@ def needed_steps(module: Any) -> None:
     def paced(learner: Any, **report: Any) -> bool:
         nonlocal braked_since_s
         if not INSTALLS.has_stepped:
-            learner._processes.jobs.settle()  # the last installs of joining may not be recorded yet
-            INSTALLS.first_step()
+            # The last installs of joining may not be recorded yet.
+            learner._processes.operations.settle()
         if learner.progress >= braking_share(brake):
             braked_since_s = min(braked_since_s, time.monotonic())
             time.sleep(max(BRAKED_STEP_S, BRAKED_SHARE * (time.monotonic() - braked_since_s)))

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from atoll.demo.chaos.orders import DiskOnOrders, announce, jump_on_orders, kind_in, order_for
-from atoll.learner.distributed.operations import CutJob
+from atoll.learner.distributed.operations import CutOperation
 from atoll.learner.learner import Learner
 from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile
@@ -47,9 +47,9 @@ def lie_on_orders(orders: Path, name: str) -> None:
     order = order_for(orders, name)
     honest, step = Transfers.encoded, Learner.step
 
-    def encoded(self: Transfers, job: CutJob) -> list[TileFile]:
-        payload, kind = honest(self, job), kind_in(order)
-        if kind not in LIES or job.id is None:
+    def encoded(self: Transfers, operation: CutOperation) -> list[TileFile]:
+        payload, kind = honest(self, operation), kind_in(order)
+        if kind not in LIES or operation.id is None:
             return payload
         return [TileFile.of(file.codec, LIES[kind](file.values())) for file in payload]
 

@@ -26,7 +26,7 @@ from atoll.core.workload.dealing import Epochs, Hand, Slicer
 from atoll.learner.data import reserve_for
 from atoll.learner.dataloader import draws as hook
 from atoll.learner.dataloader.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
-from atoll.learner.dataloader.epochs import Passes
+from atoll.learner.dataloader.epochs import SeededEpochs
 from atoll.learner.dataloader.loaders import inner_loader, length_of
 from atoll.learner.learner import Learner
 
@@ -142,8 +142,8 @@ class Dealer:
         sampler, rank = own_sampler(loader), self._rank_seed or 0
         seat = 0 if learner.terms.has_own_data else learner.heard.seat
         self._hands[loader] = Hand(
-            common=Passes(sampler, f"{learner.run_seed}/{rank}"),
-            own=Passes(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
+            common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
+            own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
             num_batches=length_of(sampler),
             batch_rows=batch_rows,
             start=seat * length // learner.terms.protocol.M % max(1, length),
@@ -170,7 +170,7 @@ class Dealer:
         learner = self._learner
         if learner.data_group.num_groups == 1:
             return 0
-        ours = list(Passes(sampler, str(learner.run_seed)).between(0, 0, 2))
+        ours = list(SeededEpochs(sampler, str(learner.run_seed)).between(0, 0, 2))
         firsts = [repr(ours), repr(list(islice(sampler, 2)))]
         alike = [own for common, own in learner.exchange(firsts) if common == firsts[0]]
         return alike.index(firsts[1])

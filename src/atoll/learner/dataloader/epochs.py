@@ -29,7 +29,7 @@ AHEAD = 16
 RandomStates = tuple[Any, Any, torch.Tensor]
 
 
-class Passes:
+class SeededEpochs:
     """A sampler's batches, by pass and number. Going back within a pass draws it again."""
 
     def __init__(self, sampler: Any, seed: str) -> None:

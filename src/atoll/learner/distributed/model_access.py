@@ -1,4 +1,4 @@
-"""What happens to the model between two steps: one pass over the values of each job.
+"""What happens to the model between two steps: one pass over the values of each operation.
 
 The training thread does this, and never waits for a device. `shard.py` has prepared an install in a
 `FragmentBuffer` on the device, which is added to the model. A cut is copied to a buffer too. If the
@@ -6,8 +6,9 @@ device has few, there is one more for cuts in pinned host memory. The copy runs 
 during the next forward and backward pass, which don't change the parameters. Only the next
 optimizer step waits for it, on the device.
 
-All buffers are allocated while joining. If none is free, the next job waits in the background. The
-memory for `showing` is taken then too, so that a site doesn't fail at its first evaluation.
+All buffers are allocated while joining. If none is free, the next operation waits in the
+background. The memory for `showing` is taken then too, so that a site doesn't fail at its first
+evaluation.
 """
 
 from __future__ import annotations

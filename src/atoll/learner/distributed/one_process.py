@@ -1,4 +1,4 @@
-"""A learner with one process: it does each job at the first boundary at which it is ready."""
+"""A learner with one process: it does each operation at the first boundary at which it is ready."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from atoll.core import events as ev
-from atoll.learner.distributed.operations import Jobs
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
 from atoll.learner.driver import Crossed, LearnerDriver, StepReport
 
@@ -20,11 +20,11 @@ log = logging.getLogger("atoll.learner")
 
 
 class OneProcess:
-    """Carries out the driver's jobs in the training thread, for a learner with one process.
+    """Carries out the driver's operations in the training thread, for a learner with one process.
 
-    While the loop trains, `cross` does the jobs and reports to the driver. `wait_until_joined` does
-    the same without steps until every fragment has arrived, and `leave` does so until the remaining
-    work has been sent.
+    While the loop trains, `cross` does the operations and reports to the driver.
+    `wait_until_joined` does the same without steps until every fragment has arrived, and `leave`
+    does so until the remaining work has been sent.
 
     `Together` offers the same methods for several processes, so `Learner` works with either.
     """
@@ -35,8 +35,8 @@ class OneProcess:
     steps_ahead = 1
     """How many steps the loop finishes after the driver has heard that it has to stop."""
 
-    def __init__(self, jobs: Jobs, driver: LearnerDriver) -> None:
-        self.jobs, self.driver, self.channel = jobs, driver, driver.channel
+    def __init__(self, operations: Operations, driver: LearnerDriver) -> None:
+        self.operations, self.driver, self.channel = operations, driver, driver.channel
         self.must_stop = False
         """Whether the run has told the loop to stop, as of the last boundary."""
 
@@ -45,11 +45,11 @@ class OneProcess:
         return was_told
 
     def cross(self, report: StepReport) -> None:
-        """Cross a boundary: do the driver's jobs, and report the step."""
+        """Cross a boundary: do the driver's operations, and report the step."""
         # Before the report: the syncer's answer to it counts on one more step.
         self.must_stop = self.channel.progress.must_stop
-        num_ready = len(self.jobs.ready)
-        done = self.jobs.carry_out(num_ready) if num_ready else ()
+        num_ready = len(self.operations.ready)
+        done = self.operations.carry_out(num_ready) if num_ready else ()
         self.channel.inbox.put(Crossed(report, done))
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
@@ -60,7 +60,7 @@ class OneProcess:
             self.channel.wake.clear()
 
     def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
-        """Do the jobs without training, until `is_over()`."""
+        """Do the operations without training, until `is_over()`."""
         self.cross(report)
         while not is_over():
             self._wait_and_cross(report, NAP_S)
@@ -82,7 +82,7 @@ class OneProcess:
     def install_final(self, report: StepReport) -> None:
         """The run has ended: install the final model."""
         self.driver.order_final_model()
-        while not self.jobs.is_idle and self.channel.cause is None:
+        while not self.operations.is_idle and self.channel.cause is None:
             self._wait_and_cross(report, NAP_S)
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
@@ -116,10 +116,10 @@ class OneProcess:
     def stop(self, limit_s: float, is_in_order: bool) -> None:
         """Stop the threads."""
         self.driver.wait_until_ended(limit_s)
-        self.jobs.stop(limit_s)
+        self.operations.stop(limit_s)
 
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
         self.channel.wake.wait(min(left_s, NAP_S))
         self.channel.wake.clear()
-        if self.jobs.ready:
+        if self.operations.ready:
             self.cross(report)

@@ -1,15 +1,17 @@
 """Cuts and installs: the driver orders them in the first process, and every process does its part.
 
-Each process has two threads for that. A job passes through them, and the training thread, in order:
+Each process has two threads for that. An operation passes through them, and the training thread, in
+order:
 
-    before     get the job and its encoded blocks, take a buffer, prepare an install in it
+    before     get the operation and its encoded blocks, take a buffer, prepare an install in it
     boundary   `carry_out`, in all processes between the same two steps
     after      encode the copy, or update the shard; report to the first process; free the buffer
 
-Version 0 is read from the shard, which training doesn't touch, so those jobs skip the boundary.
+Version 0 is read from the shard, which training doesn't touch, so those operations skip the
+boundary.
 
-A job is always carried out once it is ordered, so all processes have the same versions. The driver
-ignores the result of one that it has `withdrawn`.
+An operation is always carried out once it is ordered, so all processes have the same versions. The
+driver ignores the result of one that it has `withdrawn`.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ log = logging.getLogger("atoll.learner")
 
 
 @dataclass(eq=False, slots=True)
-class CutJob:
+class CutOperation:
     """Copy a fragment, as cut `id`. Without a codec, copy its exact values instead of its work."""
 
     fragment: int
@@ -72,7 +74,7 @@ class CutJob:
 
 
 @dataclass(eq=False, slots=True)
-class InstallJob:
+class InstallOperation:
     """Install a version by `rule`, "set" or "keep". `accepted` is this learner's pseudo-gradient in
     that version, which counts `scale` times.
     """
@@ -80,16 +82,16 @@ class InstallJob:
     fragment: int
     rule: str
     update: Update
-    accepted: CutJob | None = None
+    accepted: CutOperation | None = None
     scale: float = 0.0
     withdrawn: bool = False
 
 
-Job = CutJob | InstallJob
+Operation = CutOperation | InstallOperation
 
 
 class CutHeader(msgspec.Struct, frozen=True, tag=True):
-    """Describes a `CutJob` to a process."""
+    """Describes a `CutOperation` to a process."""
 
     fragment: int
     codec: Codec | None
@@ -97,7 +99,7 @@ class CutHeader(msgspec.Struct, frozen=True, tag=True):
 
 
 class InstallHeader(msgspec.Struct, frozen=True, tag=True):
-    """Describes an `InstallJob` to a process. The files that it lists follow."""
+    """Describes an `InstallOperation` to a process. The files that it lists follow."""
 
     fragment: int
     rule: str
@@ -111,8 +113,8 @@ class InstallHeader(msgspec.Struct, frozen=True, tag=True):
 
 
 @dataclass(frozen=True, slots=True)
-class JobResult:
-    """What a process reports about a job. For a cut, the files that it lists follow."""
+class OperationResult:
+    """What a process reports about an operation. For a cut, the files that it lists follow."""
 
     files: Sequence[Codec] = ()
     not_finite: str = ""
@@ -125,10 +127,10 @@ _Files = Sequence[TileFile | None]
 
 @dataclass(eq=False, slots=True)
 class _CutTask:
-    """This process's part of a cut. Only the first process has the `job`."""
+    """This process's part of a cut. Only the first process has the `operation`."""
 
     header: CutHeader
-    job: CutJob | None
+    operation: CutOperation | None
     buffer: FragmentBuffer | None
     """None if it is of the shard."""
     events: Sequence[Event] = ()
@@ -140,14 +142,14 @@ class _InstallTask:
     """This process's part of an install, like `_CutTask`."""
 
     header: InstallHeader
-    job: InstallJob | None
+    operation: InstallOperation | None
     buffer: FragmentBuffer
     updates: list[TileUpdate]
     events: Sequence[Event] = ()
 
 
-class Jobs:
-    """One process's threads. `wake` is called when a job is ready for a boundary."""
+class Operations:
+    """One process's threads. `wake` is called when an operation is ready for a boundary."""
 
     def __init__(
         self,
@@ -161,7 +163,7 @@ class Jobs:
         self.model, self.shard, self.saved = model, shard, saved
         self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
         self.ready: deque[_CutTask | _InstallTask] = deque()
-        """The next jobs, in the same order in every process."""
+        """The next operations, in the same order in every process."""
         self.versions = [-1] * model.layout.num_fragments
         """The installed version of each fragment."""
         self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
@@ -170,9 +172,9 @@ class Jobs:
         """In the first process: the portions of all others, by rank."""
         if ranks.is_first:
             self._theirs = {rank: model.division.portions(rank) for rank in range(1, ranks.size)}
-        self._open: set[Job] = set()
+        self._open: set[Operation] = set()
         self._before_boundary: set[_CutTask | _InstallTask] = set()
-        self._ordered = queue.SimpleQueue[Job | None]()
+        self._ordered = queue.SimpleQueue[Operation | None]()
         self._done = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
         """Taken while a fragment's shard is behind an install that has been prepared."""
@@ -199,14 +201,14 @@ class Jobs:
                 thread.join(limit_s)
         self.saved.stop(limit_s)
 
-    def order(self, job: Job) -> None:
-        """In any thread of the first process: order a job."""
-        self._open.add(job)
-        self._ordered.put(job)
+    def order(self, operation: Operation) -> None:
+        """In any thread of the first process: order an operation."""
+        self._open.add(operation)
+        self._ordered.put(operation)
 
     @property
     def is_idle(self) -> bool:
-        """In the first process: whether every job has been carried out."""
+        """In the first process: whether every operation has been carried out."""
         return not self._open
 
     def _run(self, work: Callable[[], None]) -> None:
@@ -229,19 +231,19 @@ class Jobs:
     # ------------------------------------------------------------ before
 
     def _hand_out(self) -> None:
-        """In the first process: give every process its part of each job."""
+        """In the first process: give every process its part of each operation."""
         while not self._stopped:
-            job = self._ordered.get()
-            match job:
+            operation = self._ordered.get()
+            match operation:
                 case None:
                     break
-                case CutJob():
-                    header = CutHeader(job.fragment, job.codec, job.of_shard)
+                case CutOperation():
+                    header = CutHeader(operation.fragment, operation.codec, operation.of_shard)
                     self._send_to_all(header)
-                    self._prepare_cut(header, job)
-                case InstallJob():
-                    self._hand_out_install(job)
-            del job  # don't hold its memory while waiting
+                    self._prepare_cut(header, operation)
+                case InstallOperation():
+                    self._hand_out_install(operation)
+            del operation  # don't hold its memory while waiting
         self._send_to_all(None)
 
     def _send_to_all(self, header: CutHeader | None) -> None:
@@ -249,28 +251,30 @@ class Jobs:
             with self._timed("hand out"):
                 self._ranks.send(header, (), rank)
 
-    def _hand_out_install(self, job: InstallJob) -> None:
+    def _hand_out_install(self, operation: InstallOperation) -> None:
         header = InstallHeader(
-            fragment=job.fragment,
-            rule=job.rule,
-            version=job.update.version,
-            digest=job.update.digest,
-            scale=job.scale,
-            saves=self.saved.is_due(job.fragment),
+            fragment=operation.fragment,
+            rule=operation.rule,
+            version=operation.update.version,
+            digest=operation.update.digest,
+            scale=operation.scale,
+            saves=self.saved.is_due(operation.fragment),
         )
         for rank in self._theirs:
             with self._timed("hand out"):
-                self._send_install(header, job, rank)
+                self._send_install(header, operation, rank)
         own = [
-            [file and portion_of(file, portion) for file in _files_of(job, portion)]
-            for portion in self.shard.portions[job.fragment]
+            [file and portion_of(file, portion) for file in _files_of(operation, portion)]
+            for portion in self.shard.portions[operation.fragment]
         ]
-        job.update = replace(job.update, tiles=())  # free them: the job may wait for some steps
-        self._prepare_install(header, job, own)
+        operation.update = replace(
+            operation.update, tiles=()
+        )  # free them: the operation may wait for some steps
+        self._prepare_install(header, operation, own)
 
-    def _send_install(self, header: InstallHeader, job: InstallJob, rank: int) -> None:
-        portions = self._theirs[rank][job.fragment]
-        files = [_files_of(job, portion) for portion in portions]
+    def _send_install(self, header: InstallHeader, operation: InstallOperation, rank: int) -> None:
+        portions = self._theirs[rank][operation.fragment]
+        files = [_files_of(operation, portion) for portion in portions]
         codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
         blocks = (  # views, unless the process has columns
             array[portion.blocks]
@@ -281,7 +285,9 @@ class Jobs:
         self._ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
 
     def _receive(self) -> None:
-        """In the other processes: receive the jobs. Even after `stop`, or the first would wait."""
+        """In the other processes: receive the operations. Even after `stop`, or the first would
+        wait.
+        """
         while True:
             header = self._ranks.receive(CutHeader | InstallHeader | None, 0)
             match header:
@@ -306,20 +312,20 @@ class Jobs:
             self._ranks.fill(array, rank)
         return file
 
-    def _prepare_cut(self, header: CutHeader, job: CutJob | None) -> None:
+    def _prepare_cut(self, header: CutHeader, operation: CutOperation | None) -> None:
         if header.of_shard:
             # All processes have to finish their tasks in the same order.
             while self._before_boundary and not self._stopped:
                 time.sleep(SHORT_NAP_S)
-            self._open.discard(job)
-            self._done.put(_CutTask(header, job, None))
+            self._open.discard(operation)
+            self._done.put(_CutTask(header, operation, None))
             return
         buffer = self.model.take_buffer(for_install=False)
         if buffer is not None:
-            self._make_ready(_CutTask(header, job, buffer))
+            self._make_ready(_CutTask(header, operation, buffer))
 
     def _prepare_install(
-        self, header: InstallHeader, job: InstallJob | None, files: Sequence[_Files]
+        self, header: InstallHeader, operation: InstallOperation | None, files: Sequence[_Files]
     ) -> None:
         fragment = header.fragment
         # An install is computed from the shard, which must have caught up with the previous one.
@@ -337,7 +343,7 @@ class Jobs:
         keeps, out = header.rule == "keep", self.model.staging(buffer, fragment)
         with self._timed("decode"):
             self.shard.prepare(fragment, updates, accepted, header.scale, keeps, out)
-        self._make_ready(_InstallTask(header, job, buffer, updates))
+        self._make_ready(_InstallTask(header, operation, buffer, updates))
 
     def _make_ready(self, task: _CutTask | _InstallTask) -> None:
         if not self._stopped:
@@ -347,9 +353,9 @@ class Jobs:
 
     # ------------------------------------------------------------ in the training thread
 
-    def carry_out(self, num_jobs: int) -> list[Job]:
-        """Do the next jobs. All processes do the same ones now, and the first returns them."""
-        taken = [self.ready.popleft() for _ in range(num_jobs)]
+    def carry_out(self, num_operations: int) -> list[Operation]:
+        """Do the next operations, the same in all processes. The first process returns them."""
+        taken = [self.ready.popleft() for _ in range(num_operations)]
         cuts = [task for task in taken if isinstance(task, _CutTask)]
         installs = [task for task in taken if isinstance(task, _InstallTask)]
         copies = [FragmentCopy(task.header.fragment, task.buffer) for task in cuts if task.buffer]
@@ -368,7 +374,7 @@ class Jobs:
             cut.events = events
             self._done.put(cut)
         self._before_boundary.difference_update(taken)
-        done: list[Job] = [task.job for task in taken if task.job is not None]
+        done: list[Operation] = [task.operation for task in taken if task.operation is not None]
         self._open.difference_update(done)
         return done
 
@@ -403,11 +409,13 @@ class Jobs:
         self._is_current[fragment].release()
         wait_for(task.events)
         self.model.give_back(task.buffer)
-        if task.job is not None:
-            results = [self._ranks.receive(JobResult, rank) for rank in self._theirs]
-            task.job.update.note_checksum(checksum + sum(result.checksum for result in results))
+        if task.operation is not None:
+            results = [self._ranks.receive(OperationResult, rank) for rank in self._theirs]
+            task.operation.update.note_checksum(
+                checksum + sum(result.checksum for result in results)
+            )
         else:
-            self._ranks.send(JobResult(checksum=checksum), (), 0)
+            self._ranks.send(OperationResult(checksum=checksum), (), 0)
 
     def _finish_cut(self, task: _CutTask) -> None:
         header = task.header
@@ -423,38 +431,40 @@ class Jobs:
         if task.buffer:
             self.model.give_back(task.buffer)
         with self._timed("collect"):
-            if task.job is not None:
-                self._collect(task.job, encoded, not_finite)
+            if task.operation is not None:
+                self._collect(task.operation, encoded, not_finite)
             else:
-                result = JobResult([portion.file.codec for portion in encoded], not_finite)
+                result = OperationResult([portion.file.codec for portion in encoded], not_finite)
                 arrays = (array for file, shared in encoded for array in (*by_block(file), shared))
                 self._ranks.send(result, arrays, 0)
 
-    def _collect(self, job: CutJob, own: Sequence[Encoded], not_finite: str) -> None:
+    def _collect(self, operation: CutOperation, own: Sequence[Encoded], not_finite: str) -> None:
         """In the first process: receive everybody's portions of a pseudo-gradient, and put them
         together.
         """
-        tiles = self.model.layout.tiles[job.fragment]
+        tiles = self.model.layout.tiles[operation.fragment]
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
-        for portion, encoded in zip(self.shard.portions[job.fragment], own, strict=False):
+        for portion, encoded in zip(self.shard.portions[operation.fragment], own, strict=False):
             found[portion.tile.number].append((portion, encoded))
         for rank, portions in self._theirs.items():
-            result = self._ranks.receive(JobResult, rank)
+            result = self._ranks.receive(OperationResult, rank)
             not_finite = not_finite or result.not_finite
-            for portion, codec in zip(portions[job.fragment], result.files, strict=False):
+            for portion, codec in zip(portions[operation.fragment], result.files, strict=False):
                 file = self._receive_file(codec, portion, rank)
                 shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
                 self._ranks.fill(shared, rank)
                 found[portion.tile.number].append((portion, Encoded(file, shared)))
         if not_finite:
-            job.files.set_exception(NotFiniteError(not_finite))
+            operation.files.set_exception(NotFiniteError(not_finite))
         else:
-            job.files.set_result([put_together(tile, found.pop(tile.number)) for tile in tiles])
+            operation.files.set_result(
+                [put_together(tile, found.pop(tile.number)) for tile in tiles]
+            )
 
 
-def _files_of(job: InstallJob, portion: Portion) -> _Files:
+def _files_of(operation: InstallOperation, portion: Portion) -> _Files:
     """The whole files from which a process needs one portion."""
     number = portion.tile.number
-    cut = None if job.accepted is None else job.accepted.files.result()[number]
-    update = job.update.tiles[number]
+    cut = None if operation.accepted is None else operation.accepted.files.result()[number]
+    update = operation.update.tiles[number]
     return (cut, update.full, *update.increments)

@@ -59,7 +59,7 @@ class Row(NamedTuple):
     """
 
     ready: int = 0
-    """How many jobs it has done or is ready to do, in total."""
+    """How many operations it has done or is ready to do, in total."""
     trained: int = 0
     """How many steps its optimizer has taken."""
     tokens: int = 0

@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from atoll.common.machine import free_disk_bytes, free_memory_bytes
 from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.model_access import ModelAccess
-from atoll.learner.distributed.operations import Jobs
+from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard, about_shard
 from atoll.learner.distributed.shard import ModelShard
@@ -32,16 +32,16 @@ NO_COPY = (
 log = logging.getLogger("atoll.learner")
 
 
-def jobs_for(
+def operations_for(
     ranks: Ranks | Alone,
     layout: Layout,
     weights: Weights,
     channel: Channel,
     run_id: str = "",
     folder: Path | None = None,
-) -> Jobs:
-    """This process's `Jobs`, not started yet. Its shard is saved in `folder`, if there is room.
-    All processes call this together, and all raise JoinError if one has too little memory.
+) -> Operations:
+    """This process's `Operations`, not started yet. Its shard is saved in `folder`, if there is
+    room. All processes call this together, and all raise JoinError if one has too little memory.
     """
     own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
     boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
@@ -79,12 +79,12 @@ def jobs_for(
             sum(process.disk for process in machine) for machine in machines.values()
         ),
     )
-    return Jobs(ranks, model, shard, saved, channel.wake.set, channel.die)
+    return Operations(ranks, model, shard, saved, channel.wake.set, channel.die)
 
 
-def saved_versions(ranks: Ranks | Alone, jobs: Jobs) -> dict[int, Version]:
+def saved_versions(ranks: Ranks | Alone, operations: Operations) -> dict[int, Version]:
     """Read the shards from disk. Returns the fragments of which all have the same version."""
-    own = [jobs.saved.load(fragment) for fragment in range(len(jobs.versions))]
+    own = [operations.saved.load(fragment) for fragment in range(len(operations.versions))]
     versions = {}
     for fragment, (first, *others) in enumerate(zip(*ranks.exchange(own), strict=True)):
         if first is not None and all(other == first for other in others):

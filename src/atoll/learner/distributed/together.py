@@ -1,10 +1,10 @@
-"""A learner with several processes: they all do the same jobs between the same two steps.
+"""A learner with several processes: they all do the same operations between the same two steps.
 
-At each boundary, every process reports which jobs it is ready to do (`Row`), and reads the rows
-from the previous boundary. If a job was ready in every process then, they all do it now. The rows
-are one step old, so no process waits longer than it already does for the training loop's
-collectives. The run's progress and the decision to stop come from the same rows, so all processes
-agree on them.
+At each boundary, every process reports which operations it is ready to do (`Row`), and reads the
+rows from the previous boundary. If an operation was ready in every process then, they all do it
+now. The rows are one step old, so no process waits longer than it already does for the training
+loop's collectives. The run's progress and the decision to stop come from the same rows, so all
+processes agree on them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from atoll.core import events as ev
 from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.learner.distributed.lifeline import Lifeline
-from atoll.learner.distributed.operations import Job, Jobs
+from atoll.learner.distributed.operations import Operation, Operations
 from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, Row
 from atoll.learner.driver import Channel, Crossed, LearnerDriver, StepReport
 from atoll.learner.errors import LearnerOverError
@@ -44,8 +44,10 @@ class Together:
     can_leave_alone = False
     steps_ahead = 2
 
-    def __init__(self, ranks: Ranks, jobs: Jobs, channel: Channel, driver: LearnerDriver | None):
-        self.ranks, self.jobs, self.driver = ranks, jobs, driver
+    def __init__(
+        self, ranks: Ranks, operations: Operations, channel: Channel, driver: LearnerDriver | None
+    ):
+        self.ranks, self.operations, self.driver = ranks, operations, driver
         self._own = channel
         """The driver's, in the first process. In all, it says whether a thread has crashed."""
         self.channel = Channel()
@@ -82,18 +84,18 @@ class Together:
         return self.leaves_within_s < math.inf
 
     def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
-        """Do the jobs that were ready everywhere at the previous boundary, and send our row.
+        """Do the operations that were ready everywhere at the previous boundary, and send our row.
 
         This only waits for processes that haven't yet reached the previous boundary.
         """
         self._raise_if_out_of_step()
         rows = self._rows = self.ranks.finish_gather()
-        done: Sequence[Job] = ()
+        done: Sequence[Operation] = ()
         if rows:
             self._apply_rows(rows)
             num_done = min(row.ready for row in rows)
             if num_done > self._num_done:
-                done = self.jobs.carry_out(num_done - self._num_done)
+                done = self.operations.carry_out(num_done - self._num_done)
                 self._num_done = num_done
         row = self._row(report, is_closing, stop)  # before the syncer can answer this report
         if self.driver is not None:
@@ -103,7 +105,9 @@ class Together:
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
-        """Keep doing jobs, without training, until `should_stop` is true in the first process."""
+        """Keep doing operations, without training, until `should_stop` is true in the first
+        process.
+        """
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
@@ -114,7 +118,7 @@ class Together:
             time.sleep(PAUSE_S)
 
     def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
-        """Keep doing jobs, without training, until `is_there()`. All processes stop together."""
+        """Do operations, without training, until `is_there()`. All processes stop together."""
         self.cross(report)
         until_s = self.now_s + limit_s
         while not is_there() and self.now_s < until_s and self.channel.over is None:
@@ -148,7 +152,7 @@ class Together:
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
                 driver.tell(replace(leave, limit_s=left_s))
-            is_over = channel.over is not None and self.jobs.is_idle
+            is_over = channel.over is not None and self.operations.is_idle
             return is_over or time.monotonic() > until_s
 
         # After the run's end, every loop has ended, and a process that is late is saving.
@@ -161,7 +165,7 @@ class Together:
         """Install the final model in every process."""
         if self.driver is not None:
             self.driver.order_final_model()
-        self.cross_until(report, lambda _: self.jobs.is_idle, is_closing=False)
+        self.cross_until(report, lambda _: self.operations.is_idle, is_closing=False)
         self.say_goodbye()  # the run is over, so a restart would gain nothing
 
     def say_goodbye(self) -> None:
@@ -173,7 +177,7 @@ class Together:
         self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
             self.driver.wait_until_ended(limit_s)
-        self.jobs.stop(limit_s if is_in_order else 0.1)
+        self.operations.stop(limit_s if is_in_order else 0.1)
 
     def _apply_rows(self, rows: Sequence[Row]) -> None:
         channel, first = self.channel, rows[0]
@@ -205,7 +209,7 @@ class Together:
             raise LearnerOverError(self._out_of_step)
 
     def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
-        able = self._num_done + len(self.jobs.ready)
+        able = self._num_done + len(self.operations.ready)
         own = self._own
         cause, over = own.cause, own.over
         end, code, text = GOES_ON, "", own.trouble
