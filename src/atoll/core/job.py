@@ -71,21 +71,6 @@ class Data:
     source: str = ""
     """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
 
-    @property
-    def is_comparable(self) -> bool:
-        """Whether its digest tells it from other data sets."""
-        return self.is_stable and bool(self.digest)
-
-    @property
-    def key(self) -> str:
-        """Data sets of one size count as the same if they have the same key."""
-        return self.digest if self.is_comparable else f"named {self.source}"
-
-    def differs_from(self, other: Data) -> bool:
-        """Whether these are known to be different data sets."""
-        are_comparable = self.is_comparable and other.is_comparable
-        return self.num_rows != other.num_rows or (are_comparable and self.digest != other.digest)
-
     def rows_in_batch(self, replicas: int) -> float:
         """How many of its rows one batch of all processes uses up. That is only a mean if the
         sampler packs or repeats rows.
@@ -93,10 +78,6 @@ class Data:
         stated = max(1, self.batch_size) * max(1, replicas)
         is_plain = abs(self.num_rows / stated - self.num_batches) < 1
         return stated if is_plain or not self.num_batches else self.num_rows / self.num_batches
-
-    def is_named_apart_from(self, other: Data) -> bool:
-        """Whether the two commands name different data."""
-        return bool(self.source and other.source and self.source != other.source)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,12 +24,26 @@ class Remarks:
 
 
 @dataclass(frozen=True, slots=True)
+class Dataset:
+    """Which data a site has. The syncer decides that (`workload/datasets.py`)."""
+
+    id: str = ""
+    """Equal at sites that have the same data."""
+    declared_as: str = ""
+    """Equal at sites whose commands don't name different data, even if their data differs."""
+    is_verified: bool = False
+    """Whether a fingerprint or a setting shows what it is. Otherwise `id` is an assumption."""
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """A site that calls `join` without a job has no plan."""
 
     job: Job = field(default_factory=Job)
     assignment: Assignment = field(default_factory=Assignment)
     remarks: Remarks = Remarks()
+    dataset: Dataset = Dataset()
+    """The syncer fills this in when it admits a trusted site."""
 
     @classmethod
     def of(cls, job: Job, num_sites: int = 1) -> Plan:
@@ -47,7 +61,8 @@ class Plan:
             return None
         plain = json.loads(record["plan"])
         job = Job(**plain["job"] | {"data": Data(**plain["job"]["data"])})
-        return cls(job, Assignment(**plain["assignment"]), Remarks(**plain["remarks"]))
+        dataset = Dataset(**plain.get("dataset", {}))
+        return cls(job, Assignment(**plain["assignment"]), Remarks(**plain["remarks"]), dataset)
 
 
 NO_PLAN = Plan()

@@ -65,6 +65,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
     **dict.fromkeys(("guesses", "files", "advice"), _text(LONGEST_REMARK)),
     **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _from(0, 1)),
+    **dict.fromkeys(("id", "declared_as"), _text(0)),  # only the syncer fills in a `Dataset`
     "learner": is_name,
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),

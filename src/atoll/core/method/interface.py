@@ -236,6 +236,7 @@ class RunView(Protocol):
     proposed: str
     outcome: Outcome | None
     new_site_s: float
+    incarnation: int
     trained: int
     spent: int
     usual_step: UsualStep

@@ -1,6 +1,6 @@
 """The user's job: which data each site trains on, at which learning rate, and for how long.
 
-    who may join      joining.py, batch_check.py (do two sites train on the same batches?)
+    who may join      joining.py, datasets.py (is it the same data?), batch_check.py (same batches?)
     who is expected   absences.py, seats.py
     who reads what    leases.py (batches), slices.py (parts of batches), loops.py (plain loops)
     what work counts  merges.py, shares.py (non-IID data), iid.py (detects that)

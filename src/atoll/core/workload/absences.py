@@ -45,7 +45,7 @@ def may_replace(state: WorkloadState, new: str, old: str) -> bool:
     if ours is None:  # nothing is merged with guests alone, so the run still needs that site
         return False
     has_non_iid_data = any(fragment.leads for fragment in state.view.fragments)
-    return not has_non_iid_data or ours.data == theirs.data
+    return not has_non_iid_data or ours.fingerprint == theirs.fingerprint
 
 
 def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:

@@ -11,7 +11,7 @@ again (`records.py`).
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from atoll.core.messages import Standing
 from atoll.core.method.interface import Fields, MemberView, Recorder, Rejection
@@ -20,6 +20,7 @@ from atoll.core.reasons import ENDED, NO_LENGTH_YET, SUSPENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL
 from atoll.core.workload import learning_rate, loops, merges, shares
+from atoll.core.workload.datasets import identify
 from atoll.core.workload.leases import lease_size
 from atoll.core.workload.length import Situation
 from atoll.core.workload.state import WorkloadState
@@ -57,23 +58,37 @@ def admit(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, said: Standing
 ) -> Fields | Rejection | None:
     """Fields for the record of a site's new life. None if the site has to ask again."""
-    view, name, plan = state.view, said.learner, said.plan or NO_PLAN
+    view, name, plan = state.view, said.learner, said.plan
+    if plan is not None and name not in view.guests:
+        plan = with_dataset(state, name, plan, run.data_rule)
     fields = {"training": said.training} if said.training else {}
-    if said.plan:
-        fields |= said.plan.to_record()
+    if plan is not None:
+        fields |= plan.to_record()
     if name in view.guests:
         return fields
     # A site that is away may be about to restart with new data too.
     away = {*view.roster.names(AWAY)} - view.joining().keys()
     others = {who: own for who, own in _plans_beside(state, name).items() if who not in away}
-    jobs = {who: own.job for who, own in others.items()}
-    reason = state.length.undeclared(name, plan.job, jobs, run)
-    reason = reason or loops.why_not_beside(name, plan, others, run)
+    reason = state.length.undeclared(name, plan or NO_PLAN, others, run)
+    reason = reason or loops.why_not_beside(name, plan or NO_PLAN, others, run)
     if reason is None:
-        return fields | _set_by_plan(state, settings, run, name, said.plan)
+        return fields | _set_by_plan(state, settings, run, name, plan)
     if any(other in view.asking for other in others):
         return None  # by its next request, the others are members and can be stopped too
     return Rejection(name, reason, stops_all=_is_founding(state, settings, run, name))
+
+
+def with_dataset(state: WorkloadState, name: str, plan: Plan, data_rule: str) -> Plan:
+    """A trusted site's plan with its `dataset` filled in."""
+    view = state.view
+    joining = {other: Plan.from_record(fields) for other, fields in view.joining().items()}
+    plans = {other: site.plan for other, site in state.sites.items()} | joining
+    finished = [other for other, site in state.sites.items() if site.has_finished]
+    here = [member.name for member in view.trusted()]
+    expected = {*here, *joining, *state.listed, *finished} - {name}
+    known = {other: own for other in (name, *plans) if (own := plans.get(other))}
+    rule, new_id = state.length.rule_with(data_rule), f"{name} {view.incarnation}"
+    return replace(plan, dataset=identify(plan.job.data, known, rule, expected, new_id))
 
 
 def _plans_beside(state: WorkloadState, name: str) -> dict[str, Plan]:
@@ -109,7 +124,7 @@ def _set_by_plan(
     now = Situation(
         is_founding=_is_founding(state, settings, run, name),
         has_ended=state.view.phase == ENDED,
-        others={other: own.job for other, own in _plans_beside(state, name).items()},
+        others=_plans_beside(state, name),
         before=state.sites[name].plan if name in state.sites else None,
     )
     fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
@@ -120,11 +135,15 @@ def _set_by_plan(
         return fields
     job, assignment = plan.job, plan.assignment
     step_size = math.ceil(job.data.rows_in_batch(job.replicas) * assignment.accumulation)
-    if job.data.is_comparable or run.data_rule != "own":
+    if plan.dataset.is_verified or run.data_rule != "own":
         fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, settings.M))
-        book, keys = state.leases, [other.data.key for other in now.others.values()]
-        is_unused = book.data and book.data not in keys and not state.length.adds_up
-        if is_unused and not book.is_for(plan, run) and run.data_rule != "own":
+        book = state.leases
+        is_unused = (
+            book.data
+            and not any(map(book.is_for, now.others.values()))
+            and not state.length.adds_up
+        )
+        if is_unused and not book.is_for(plan) and run.data_rule != "own":
             fields["replaces_data"] = "yes"  # the user has changed or fixed the dataset
         if run.share_skipped:  # the earlier run has read the first samples
             all_steps = run.budget_steps * assignment.division or assignment.steps

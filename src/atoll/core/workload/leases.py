@@ -40,7 +40,6 @@ from atoll.core.arithmetic import ceil_div
 from atoll.core.events import NEVER
 from atoll.core.messages import Granted
 from atoll.core.plans import Plan
-from atoll.core.settings import RunSettings
 
 MOST_AHEAD = 32
 """The most leases that a site may hold in reserve."""
@@ -83,7 +82,7 @@ class LeaseBook:
     items: int = 0
     size: int = 0
     data: str = ""
-    """The data set's `Data.key`, if it is from a trainer's plan and not from the run file."""
+    """The dataset's ID, if it is from a trainer's plan and not from the run file."""
     num_dealt: int = 0
     """How many blocks have been handed out at least once, over all passes."""
     returned: list[int] = field(default_factory=list)
@@ -92,14 +91,13 @@ class LeaseBook:
     repeats: int = 0
     """The rows in blocks that were returned after a site had begun them."""
 
-    def is_for(self, plan: Plan | None, run: RunSettings) -> bool:
+    def is_for(self, plan: Plan | None) -> bool:
         """Whether a site can read these leases. For a run file's data, it checks the size."""
         if not self.data:
             return self.items > 0
         if plan is None or plan.assignment.reading != "leased":
             return False
-        data = plan.job.data
-        return data.num_rows == self.items and (data.key == self.data or run.data == "same")
+        return plan.dataset.id == self.data and plan.job.data.num_rows == self.items
 
     @property
     def blocks_per_pass(self) -> int:

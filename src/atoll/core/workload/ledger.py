@@ -116,7 +116,7 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
         }
     else:  # shards of one corpus stand in for each other
         dues = {} if run.distribution == "iid" else length.due_by_dataset(run)
-        keys = {number: seat.dataset for number, seat in taken}
+        keys = {number: length.key_of(seat.plan) for number, seat in taken}
     datasets = _datasets(state, dues, keys, keeps_all=bool(unseen))
     if not (unseen and counts_epochs):
         return Count(whole, datasets, unseen)

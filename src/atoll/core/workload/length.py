@@ -58,8 +58,8 @@ class Situation:
 
     is_founding: bool
     has_ended: bool
-    others: Mapping[str, Job]
-    """Those of the other trusted sites that are training, or are only away for now."""
+    others: Mapping[str, Plan]
+    """The plans of the other trusted sites that are training, or are only away for now."""
     before: Plan | None
     """The site's plan in its last life."""
 
@@ -130,16 +130,16 @@ class Length:
         """How much a site's step counts, if it has whole batches."""
         return self.size_of(plan.assignment.step_size if plan else 0)
 
-    def dataset_of(self, name: str, plan: Plan) -> str:
-        """A word that a site shares with the sites whose data counts as the same."""
-        return _data_keys(self.plans | {name: plan}, self.data)[name]
+    def key_of(self, plan: Plan) -> str:
+        """A plan's key in `by_dataset`. Epochs only add up over data that the user has declared."""
+        return {"auto": plan.dataset.declared_as, "own": plan.dataset.id, "same": ""}[self.data]
 
     def due_by_dataset(self, run: RunSettings) -> dict[str, float]:
         """How much of each dataset's epochs this run has to train."""
         if run.done_before:
             return {key: (1 - run.share_skipped) * due for key, due in self.by_dataset.items()}
-        loaded = [name for name, plan in self.plans.items() if plan == self.checkpoint]
-        skipped = {self.dataset_of(name, self.checkpoint): self.resumed for name in loaded[:1]}
+        is_loaded = self.checkpoint in self.plans.values()
+        skipped = {self.key_of(self.checkpoint): self.resumed} if is_loaded else {}
         return {key: due - skipped.get(key, 0) for key, due in self.by_dataset.items()}
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
@@ -149,16 +149,17 @@ class Length:
     # ------------------------------------------------------------ who may change it
 
     def undeclared(
-        self, name: str, job: Job, others: Mapping[str, Job], run: RunSettings
+        self, name: str, plan: Plan, others: Mapping[str, Plan], run: RunSettings
     ) -> Reason | None:
         """Why a site can't join these others: its epochs are over other data, which the user hasn't
         declared. Adding them up could double the run, and counting them once would skip rows.
         """
-        if run.budget or run.data_rule != "auto" or self.data != "auto" or not job.epochs:
+        if run.budget or run.data_rule != "auto" or self.data != "auto" or not plan.job.epochs:
             return None
         for other_name, other in others.items():
-            ours, theirs = job.data, other.data
-            if other.epochs and ours.differs_from(theirs) and not ours.is_named_apart_from(theirs):
+            is_other = plan.dataset.id != other.dataset.id
+            if other.job.epochs and is_other and self.key_of(plan) == self.key_of(other):
+                ours, theirs = plan.job.data, other.job.data
                 how = f"{theirs.num_rows:,} rows at {other_name}, but {ours.num_rows:,} at {name}"
                 if ours.num_rows == theirs.num_rows:
                     how = f"both have {ours.num_rows:,} rows, but other ones, or in another order"
@@ -171,27 +172,27 @@ class Length:
             return FOUNDS
         if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
             return FOLLOWS
-        if self._is_edited(plan.job, now):
+        if self._is_edited(plan, now):
             # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
             may_shorten = not (now.has_ended or (self.has_whole_loops and plan.job.ends_itself))
             is_longer = self._with(name, plan, EDITS, run) > self.planned
             return EDITS if may_shorten or is_longer else FOLLOWS
-        is_known = name in self.plans and not plan.job.data.differs_from(self.plans[name].job.data)
-        if now.has_ended or is_known or not plan.job.epochs:
+        if now.has_ended or not plan.job.epochs:
             return FOLLOWS
-        keys = _data_keys(self.plans | {name: plan}, self._data_after(run.data_rule))
-        return FOLLOWS if keys.pop(name) in keys.values() else ADDS
+        after = replace(self, data=self.rule_with(run.data_rule))
+        return FOLLOWS if after.key_of(plan) in map(after.key_of, self.plans.values()) else ADDS
 
-    def _is_edited(self, job: Job, now: Situation) -> bool:
+    def _is_edited(self, plan: Plan, now: Situation) -> bool:
         """Whether the user has changed the config. A site that comes to others with another length
         doesn't show that, and neither does a machine with a larger batch.
         """
+        length = _length_in(plan.job)
         if now.before is None:
-            lengths = [_length_in(plan.job) for plan in self.plans.values()]
-            return not now.others and _length_in(job) not in lengths
-        has_new_rows = bool(job.epochs) and job.data.differs_from(now.before.job.data)
-        do_all_agree = not any(job.data.differs_from(other.data) for other in now.others.values())
-        return _length_in(job) != _length_in(now.before.job) or (has_new_rows and do_all_agree)
+            lengths = [_length_in(other.job) for other in self.plans.values()]
+            return not now.others and length not in lengths
+        has_new_epochs = bool(plan.job.epochs) and _epoch_of(plan) != _epoch_of(now.before)
+        do_all_agree = all(_epoch_of(plan) == _epoch_of(other) for other in now.others.values())
+        return length != _length_in(now.before.job) or (has_new_epochs and do_all_agree)
 
     def _with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
         """What would be planned."""
@@ -201,16 +202,16 @@ class Length:
 
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
         """Whether the run may become longer, so that this site's data gets its share."""
-        if name in self.founders or self._data_after(run.data_rule) == "own":
+        if name in self.founders or self.rule_with(run.data_rule) == "own":
             return True
-        known = [other.job.data for other in self.plans.values()]
-        return plan is not None and any(map(plan.job.data.is_named_apart_from, known))
+        known = {other.dataset.declared_as for other in self.plans.values()}
+        return plan is not None and bool(known - {plan.dataset.declared_as})
 
     # ------------------------------------------------------------ records
 
     def follow(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
         """A trusted site has joined. `data` is the run's `data_rule` at that time."""
-        before, self.data = self.data, self._data_after(data)
+        before, self.data = self.data, self.rule_with(data)
         if role == FOLLOWS:
             if self.data != before:
                 self._add_up()
@@ -228,14 +229,6 @@ class Length:
         if role == FOUNDS:
             self.begin_with(plan if is_first else self.checkpoint)
 
-    def hand_over(self, old: str, new: str) -> None:
-        """A site inherits a dataset. Without a fingerprint, that is known by the name of its site,
-        and would otherwise be added again.
-        """
-        if old in self.plans and new not in self.plans:
-            self.plans[new] = self.plans.pop(old)
-            self._add_up()
-
     def recount(self) -> None:
         """Work out the length again, for a snapshot that lacks some of it."""
         self._add_up()
@@ -250,8 +243,8 @@ class Length:
     def _amount_of(self, plan: Plan) -> int:
         return plan.assignment.steps * self.worth_of(plan)
 
-    def _data_after(self, rule: str) -> DataRule:
-        """Taking the setting away again mustn't shorten the run."""
+    def rule_with(self, rule: str) -> DataRule:
+        """The rule in force with this setting. Taking it away again mustn't shorten the run."""
         return "own" if rule == "own" else "same" if rule == "same" else self.data
 
     def _at_size_of_run(self, name: str, plan: Plan) -> Plan:
@@ -274,29 +267,22 @@ class Length:
             if plan.assignment.steps and name not in loops
         }
         self.has_whole_loops = bool(loops) and not counted
-        keys, fixed = _data_keys(self.plans, self.data), 0
+        fixed = 0
         by_data: dict[str, int] = {}
-        for name, plan in (counted or loops).items():
+        for plan in (counted or loops).values():
             amount = self._amount_of(plan)
             if plan.job.epochs:
-                by_data[keys[name]] = max(amount, by_data.get(keys[name], 0))
+                key = self.key_of(plan)
+                by_data[key] = max(amount, by_data.get(key, 0))
             else:
                 fixed = max(fixed, amount)
         self.planned = min(LARGEST_BUDGET, max(fixed, total(by_data.values())))
         self.by_dataset = by_data
 
 
-def _data_keys(plans: Mapping[str, Plan], rule: DataRule) -> dict[str, str]:
-    """For each site, a word that it shares with the sites whose data counts as the same."""
-    keys: dict[str, str] = {}
-    for name, plan in plans.items():
-        data = plan.job.data
-        if rule != "auto":
-            keys[name] = {"own": data.digest or name, "same": ""}[rule]
-            continue
-        alike = [other for other in keys if not data.is_named_apart_from(plans[other].job.data)]
-        keys[name] = keys[alike[0]] if alike else data.digest or data.source
-    return keys
+def _epoch_of(plan: Plan) -> tuple[str, int]:
+    """What one epoch reads. With `data = "same"`, a dataset keeps its ID when it grows."""
+    return plan.dataset.id, plan.job.data.num_rows
 
 
 def _length_in(job: Job) -> tuple[int, float, bool]:

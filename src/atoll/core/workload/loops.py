@@ -85,17 +85,20 @@ def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     """How the loops divide the work. None if the run has trainers, or a length of its own."""
     if not state.length.ends_with_loops(run):
         return None
-    keys, rules = set(), set()
-    for seat in state.seats.taken.values():
-        keys.add((seat.plan.job.data.num_rows, seat.plan.job.data.key))
-        rules.add(seat.plan.assignment.batch)
-    is_same = run.data_rule == "same" or (run.data_rule == "auto" and len(keys) == 1)
+    plans = [seat.plan for seat in state.seats.taken.values()]
+    rules, is_same = {plan.assignment.batch for plan in plans}, _share_data(plans, run)
     is_one_kind = is_same or run.distribution == "iid"
     if is_one_kind and rules <= {"sliced"}:
         return "sliced"
     if is_one_kind and not rules.isdisjoint(MARKED):
         return "marked"
     return "duplicate" if is_same else "own"
+
+
+def _share_data(plans: Iterable[Plan], run: RunSettings) -> bool:
+    """Whether these loops have one dataset to divide. The setting `data` has the last word."""
+    datasets = {plan.dataset.id for plan in plans}
+    return run.data_rule == "same" or (run.data_rule == "auto" and len(datasets) == 1)
 
 
 def ends_of(state: WorkloadState) -> list[LoopEnd]:
@@ -345,12 +348,11 @@ def _free_seats(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> list[int]:
     """The open seats whose site isn't here, and whose data this site has."""
-    kind, ours = kind_of(state, run), state.plan_of(member).job.data
+    kind, dataset = kind_of(state, run), state.plan_of(member).dataset
     found = []
     for number in open_seats(state, settings, run) if kind != "duplicate" else ():
         seat = state.seats.taken.get(number, Seat())
-        theirs = seat.plan.job.data
-        has_data = kind != "own" or (ours.is_comparable and ours.key == theirs.key)
+        has_data = kind != "own" or dataset.id == seat.plan.dataset.id
         may_finish = seat.end is not None and not seat.end.is_final
         if has_data and not (state.view.roster.present(seat.site) or may_finish):
             found.append(number)
@@ -532,10 +534,9 @@ def why_not_beside(
     for other_name, other in others.items():
         if not (plan.assignment.ends_itself and other.assignment.ends_itself):
             continue
-        ours, theirs = plan.job.data, other.job.data
-        is_own = run.data_rule == "own" or ours.differs_from(theirs) or ours.key != theirs.key
+        is_own = not _share_data((plan, other), run)
         reason = _why_duplicate(plan) or _why_duplicate(other)
-        if reason and (run.data_rule == "same" or not is_own) and not run.allow_duplicate_work:
+        if reason and not is_own and not run.allow_duplicate_work:
             return reason
         lengths = other.job.steps, plan.job.steps
         if is_own and run.distribution != "iid" and max(lengths) > UNEVEN * min(lengths) > 0:

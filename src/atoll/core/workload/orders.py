@@ -37,7 +37,7 @@ def progress_for(
         seat=seat,
         stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
         added_at=tuple(state.seats.added_at),
-        lease_items=min(book.items, lease_items) if state.has_leases_for(member, run) else 0,
+        lease_items=min(book.items, lease_items) if state.has_leases_for(member) else 0,
         leases=book.to_read(member.incarnation),
         skipped=state.length.in_config_steps(skipped, run),
         adds_up=state.length.adds_up and not run.budget,
@@ -45,16 +45,16 @@ def progress_for(
     )
 
 
-def grant_leases(state: WorkloadState, run: RunSettings, member: MemberView, out: Recorder) -> None:
+def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> None:
     """Grant leases until the site has its reserve. It hears of each once that is on disk."""
     book, said, incarnation = state.leases, member.said, member.incarnation
     book.begin(incarnation, said.lease, said.step)
-    if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member, run):
+    if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
         return
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
     for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
         span = book.span_for(state.plan_of(member))
-        readers = [other for other in state.view.trusted() if state.has_leases_for(other, run)]
+        readers = [other for other in state.view.trusted() if state.has_leases_for(other)]
         is_finest = all(span <= book.span_for(state.plan_of(other)) for other in readers)
         lease = book.grant(incarnation, span, takes_rests=is_finest)
         fields = {

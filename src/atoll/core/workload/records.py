@@ -15,6 +15,7 @@ The method applies each record after this module, so `state.view` shows the run 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 from atoll.core.bounded import remember
 from atoll.core.events import NEVER
@@ -25,7 +26,7 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.scaling import outer_momentum
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import GAVE_UP, INITIAL, LEFT, TRAINING
-from atoll.core.workload import absences
+from atoll.core.workload import absences, joining
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook, blocks_in
 from atoll.core.workload.length import EDITS
@@ -79,6 +80,8 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
     if is_new_process and name in state.sites:
         state.sites[name].begin_process()
     life = Life(Plan.from_record(fields), fields.get("training", ""))
+    if life.plan is not None and "guest" not in fields and not life.plan.dataset.id:
+        life.plan = joining.with_dataset(state, name, life.plan, fields["data"])  # from Atoll 0.6
     if old is not None:
         life.in_place_of = state.life_of(old).in_place_of
         state.forget(old)
@@ -100,8 +103,6 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
     if "furthest_row" in fields:
         state.seats.take_stream(state.sites[name].seat, M, int(fields["furthest_row"]))
     _follow_plan(state, name, fields)
-    if (seat := state.seats.of(name)) and seat.plan.job.epochs:
-        seat.dataset = state.length.dataset_of(name, state.length.plans.get(name, seat.plan))
 
 
 def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) -> None:
@@ -112,7 +113,7 @@ def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) ->
     plan = life.plan or NO_PLAN
     if life.plan is not None or state.view.phase != ENDED:  # otherwise it only gets the final model
         site.plan, site.step_size = life.plan, plan.assignment.step_size
-        site.data, site.rows = plan.job.data.digest, plan.job.data.num_rows
+        site.rows = plan.job.data.num_rows
     remember(state.sites, name, site)
     if is_new:  # with its data in the model, the others' losses may rise
         for other in state.sites.values():
@@ -132,11 +133,10 @@ def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
         number
         for number, seat in sorted(taken.items())
         if seat.site not in expected and number not in in_use and seat.end is None
-        if not seat.plan.job.data.differs_from(plan.job.data)
+        if seat.plan.dataset.id == plan.dataset.id
     ]
     number = next(iter(own or free), min({*range(len(taken) + 1)} - taken.keys()))
     seat, site = taken.setdefault(number, Seat(plan=plan)), state.sites[name]
-    state.length.hand_over(seat.dataset, name)
     site.is_too_late = False
     if is_new_process:
         state.seats.doubt_end_of(name)
@@ -144,7 +144,8 @@ def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
         if not plan.assignment.ends_itself:
             seat.end = None
     is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
-    seat.site, seat.plan, site.seat = name, seat.plan if is_resumed else plan, number
+    seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
+    seat.site, site.seat = name, number
 
 
 def _trusted_beside(state: WorkloadState, name: str) -> list[MemberView]:
@@ -166,7 +167,7 @@ def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
     if "lease_items" in fields and is_free:
         data, size = plan.job.data, int(fields["lease_items"])
         number = state.leases.next_number
-        state.leases = LeaseBook(data.num_rows, size, data.key, next_number=number)
+        state.leases = LeaseBook(data.num_rows, size, plan.dataset.id, next_number=number)
         turn, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
         state.leases.num_dealt = turn * state.leases.blocks_per_pass + row // size
 
@@ -178,7 +179,7 @@ def _end_life(state: WorkloadState, fields: Fields) -> None:
     heir = state.view.roster.members.get(fields.get("heir", ""))
     if heir is not None:
         state.life_of(heir).in_place_of = member.name
-        if not state.plan_of(member).job.data.differs_from(state.plan_of(heir).job.data):
+        if state.plan_of(member).dataset.id == state.plan_of(heir).dataset.id:
             state.seats.vacate(member.name)
     elif fields.get("missing"):
         missing = Missing(float(fields["since_s"]), fields["missing"], is_done="is_done" in fields)
@@ -232,7 +233,7 @@ def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
         reached = int(fields["left_at"])
         old.positions = {p: max(reached, old.positions.get(p, 0)) for p in range(P)}
         old.site, old.is_whole, site.seat = "", False, number
-        state.seats.taken.setdefault(number, Seat(name, old.plan, old.dataset)).site = name
+        state.seats.taken.setdefault(number, Seat(name, old.plan)).site = name
     seat = state.seats.taken[number]
     seat.is_whole, seat.began_at = "is_whole" in fields, float(fields["began_at"])
     state.loops.have_begun_again |= seat.is_whole and seat.began_at > 0

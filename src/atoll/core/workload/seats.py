@@ -54,8 +54,6 @@ class Seat:
     """The site that has it, or had it last. Empty once the user has removed that site."""
     plan: Plan = field(default_factory=Plan)
     """That site's. A loop that resumes from its own checkpoint doesn't shorten it."""
-    dataset: str = ""
-    """The same for all seats whose data counts as the same (`length.py`)."""
     work: float = 0.0
     """How much of its training is in the model, in the unit of the run's length."""
     positions: dict[int, int] = field(default_factory=dict)

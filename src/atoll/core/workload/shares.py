@@ -92,7 +92,7 @@ def expected(state: WorkloadState) -> dict[str, TrustedSite]:
 
 def data_of(name: str, site: TrustedSite, run: RunSettings) -> str:
     """What tells this site's data from others: its fingerprint, or else the site's name."""
-    return f"#{site.data}" if site.data and name not in run.shares else name
+    return f"#{site.fingerprint}" if site.fingerprint and name not in run.shares else name
 
 
 def is_open(state: WorkloadState, run: RunSettings) -> bool:
@@ -117,7 +117,8 @@ def sharing(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
         and state.view.now_s < member.merged_s + run.max_away_s
     }
     counts_epochs = all(site.plan and site.plan.job.epochs for site in sites.values())
-    has_own_data = state.length.adds_up and len({site.data for site in sites.values()}) > 1
+    datasets = {site.plan.dataset.id for site in sites.values() if site.plan}
+    has_own_data = state.length.adds_up and len(datasets) > 1
     return sites if is_open(state, run) and counts_epochs and has_own_data else {}
 
 
@@ -299,8 +300,8 @@ def have_shown_data(
 def _look_iid(state: WorkloadState, shown: list[str]) -> bool:
     """Whether two sites have shown their data, and nothing suggests that any is different."""
     sites = expected(state)
-    known = [name for name, site in sites.items() if site.data or name in shown]
-    return len(known) > 1 and len({site.data for site in sites.values()}) == 1
+    known = [name for name, site in sites.items() if site.fingerprint or name in shown]
+    return len(known) > 1 and len({site.fingerprint for site in sites.values()}) == 1
 
 
 def extra(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> int:

@@ -12,7 +12,6 @@ from atoll.core.method.interface import MemberView, RunView
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.quality import UNKNOWN, Extent
 from atoll.core.scaling import NEW_MODEL, OUTER_MOMENTUM
-from atoll.core.settings import RunSettings
 from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.length import Length
@@ -61,7 +60,6 @@ class TrustedSite:
     """A trusted site, over all its lives. The first fields are from its latest plan."""
 
     plan: Plan | None = None
-    data: str = ""
     rows: int = 0
     step_size: int = 0
     seat: int = 0
@@ -85,6 +83,12 @@ class TrustedSite:
     timed_work: float = 0.0
     """The work of its steps whose time is known. Together they took `timed_s`."""
     timed_s: float = 0.0
+
+    @property
+    def fingerprint(self) -> str:
+        """The ID of its dataset if that is verified. Otherwise its data may be of any kind."""
+        dataset = (self.plan or NO_PLAN).dataset
+        return dataset.id if dataset.is_verified else ""
 
     def begin_process(self) -> None:
         """A new process counts from 0."""
@@ -198,10 +202,10 @@ class WorkloadState(_WithView):
         life = self.life_of(member)
         return self.length.worth_of(life.plan) * life.part.size
 
-    def has_leases_for(self, member: MemberView, run: RunSettings) -> bool:
+    def has_leases_for(self, member: MemberView) -> bool:
         """Whether a member gets leases. Guests don't: they could leave samples unread."""
         is_guest = member.name in self.view.guests
-        return not is_guest and self.leases.is_for(self.life_of(member).plan, run)
+        return not is_guest and self.leases.is_for(self.life_of(member).plan)
 
     def forget(self, member: MemberView) -> None:
         """Remove a life that is over, and free its data."""

@@ -74,7 +74,7 @@ class JobWorkload:
             learning_rate.update(self.state, self.settings, self.run, out)
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
-        orders.grant_leases(self.state, self.run, member, out)
+        orders.grant_leases(self.state, member, out)
         orders.record_stream_position(self.state, self.settings, member, out)
 
     def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:

@@ -1,0 +1,75 @@
+"""Decides which sites have the same data. This happens once, when a site is admitted.
+
+The answer is a `Dataset` in the site's plan, which goes into the log. Everything else only compares
+those: the run's length, the leases, the seats and the shares of non-IID data.
+
+A site describes its data with a `Data`: the size, a fingerprint of a few samples, and how its
+command names the data. A stream or an augmented dataset has no usable fingerprint. With default
+settings, and these sites in the order of their arrival:
+
+    site   size   fingerprint   its command names   dataset   because
+    a      800    3f1c          reefs.jsonl         A
+    b      800    3f1c          /mnt/reefs.jsonl    A         the fingerprints match
+    c      800    none          reefs.jsonl         A         nothing shows otherwise
+    d      799    90aa          reefs.jsonl         B         but the user hasn't declared that
+    e      800    none          moors.jsonl         C         the command declares other data
+
+With `data = "same"`, all of them have dataset A. With `data = "own"`, only matching fingerprints
+make two datasets the same, so c has its own. The exception is a site that takes the place of one
+that is gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import replace
+
+from atoll.core.job import Data
+from atoll.core.plans import Dataset, Plan
+from atoll.core.workload.length import DataRule
+
+
+def identify(
+    data: Data, known: Mapping[str, Plan], rule: DataRule, expected: Container[str], new_id: str
+) -> Dataset:
+    """The dataset of a site that asks to join.
+
+    `known` has the last plan of each trusted site, with this site's own first. `expected` names the
+    other sites that still stand for their data. `new_id` is for data without a fingerprint that
+    no other site has.
+    """
+    fingerprint = _fingerprint(data)
+    if rule == "same" and known:
+        name = next((name for name in known if name in expected), next(iter(known)))
+        return replace(known[name].dataset, is_verified=True)
+    for plan in known.values():
+        if fingerprint and fingerprint == _fingerprint(plan.job.data):
+            return plan.dataset
+
+    others = {plan.dataset.id for plan in known.values() if _is_other_data(data, plan.job.data)}
+    if rule == "own":
+        others |= {plan.dataset.id for name, plan in known.items() if name in expected}
+    for plan in known.values():
+        if plan.dataset.id not in others:
+            return replace(plan.dataset, is_verified=bool(fingerprint))
+
+    id = fingerprint or new_id
+    named_alike = (plan for plan in known.values() if not _are_named_apart(data, plan.job.data))
+    declared_as = next((plan.dataset.declared_as for plan in named_alike), id)
+    return Dataset(id, declared_as, is_verified=bool(fingerprint) or rule == "same")
+
+
+def _fingerprint(data: Data) -> str:
+    """Identifies a dataset's content. Empty if its samples are unreadable, or augmented."""
+    return f"{data.num_rows}:{data.digest}" if data.digest and data.is_stable else ""
+
+
+def _is_other_data(ours: Data, theirs: Data) -> bool:
+    """Whether anything shows two datasets to differ, given that no fingerprints match."""
+    have_fingerprints = bool(_fingerprint(ours) and _fingerprint(theirs))
+    return have_fingerprints or ours.num_rows != theirs.num_rows or _are_named_apart(ours, theirs)
+
+
+def _are_named_apart(ours: Data, theirs: Data) -> bool:
+    """Whether two sites' commands name different data."""
+    return bool(ours.source and theirs.source and ours.source != theirs.source)
