@@ -6,6 +6,7 @@
 #   PYTEST_FLAGS="-k quorum -x"           passed to pytest
 #   ROWS="trl timm --newest"              passed to the suite of `make test-trainers`
 #   SCRIPTS=~/clones                      where that suite finds the scripts that have no package
+#   UNTESTED=yes                          `make release` goes on although a suite hasn't passed
 
 PYTHON ?= python3
 TORCH ?= auto
@@ -126,8 +127,11 @@ test-long: $(EXTRAS_STAMP)
 test-simulated: $(STAMP)
 	$(PYTEST) -m 'slow and not heavy' -p no:cacheprovider --timeout 0 tests/core tests/contract $(PYTEST_FLAGS)
 
+# $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
+recorded = $(if $(strip $(1)),,$(BIN)/python scripts/suites.py $@)
+
 test-power: $(EXTRAS_STAMP)
-	@$(BIN)/python -u scripts/plant_bugs.py $(BUGS)
+	@$(call recorded,$(BUGS)) $(BIN)/python -u scripts/plant_bugs.py $(BUGS)
 
 test-all: $(EXTRAS_STAMP) setup-oldest
 	$(BIN)/python scripts/lab.py
@@ -136,10 +140,12 @@ test-all: $(EXTRAS_STAMP) setup-oldest
 # Installs a Debian tree, Kubernetes and SkyPilot into build/lab: about 2 GB.
 test-engines: $(EXTRAS_STAMP)
 	$(BIN)/python scripts/lab.py
-	$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
+	$(call recorded,$(PYTEST_FLAGS)) \
+		$(PYTEST) -m heavy tests/engines tests/scenarios/test_rented_machines.py $(PYTEST_FLAGS)
 
 test-trainers: $(EXTRAS_STAMP)
-	@PYTHONPATH=tests:scripts $(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
+	@PYTHONPATH=tests:scripts $(call recorded,$(ROWS)) \
+		$(BIN)/python -u -m trainers $(ROWS) $(if $(SCRIPTS),--scripts $(SCRIPTS))
 
 test-gpu: $(STAMP)
 	@$(BIN)/python scripts/gpu_report.py
@@ -166,7 +172,7 @@ bench: $(STAMP)
 	@$(BIN)/python scripts/run_benchmarks.py
 
 release: $(STAMP)
-	@$(BIN)/python scripts/release.py
+	@$(BIN)/python scripts/release.py $(if $(UNTESTED),--untested)
 
 fuzz: $(STAMP)
 	$(BIN)/python tests/swarm.py --seeds $(SEEDS)

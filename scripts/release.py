@@ -1,8 +1,9 @@
 """Builds the packages for PyPI, and tries them with every Python on this machine.
 
-    python scripts/release.py [--pythons python3.11 python3.13]
+    python scripts/release.py [--pythons python3.11 python3.13] [--untested]
 
-It uploads nothing. If everything works, it prints the commands that do.
+It refuses if `src/` has changed since one of the suites outside CI last passed (`suites.py`). It
+uploads nothing. If everything works, it prints the commands that do.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ import sys
 import tomllib
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+from suites import stale_suites
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
@@ -29,7 +32,15 @@ def main() -> int:
     """Build, then try the wheel with every Python, and the sdist with one."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--pythons", nargs="*", default=[p for p in PYTHONS if _works(p)])
-    pythons = parser.parse_args().pythons
+    parser.add_argument("--untested", action="store_true", help="go on if a suite hasn't passed")
+    arguments = parser.parse_args()
+    pythons, stale = arguments.pythons, stale_suites()
+    for suite, commit in stale.items():
+        since = f"since src/ changed after {commit[:8]}" if commit else "yet"
+        print(f"release: `make {suite}` hasn't passed {since}", file=sys.stderr)
+    if stale and not arguments.untested:
+        print("release: run that first, or `make release UNTESTED=yes`", file=sys.stderr)
+        return 2
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     if f"## [{version}]" not in (ROOT / "CHANGELOG.md").read_text():
         print(f"release: CHANGELOG.md has no section [{version}]: write it first", file=sys.stderr)
