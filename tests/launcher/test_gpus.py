@@ -10,7 +10,7 @@ import pytest
 
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.engines.gpus import CUDA, HIP, LIST_CARDS, Cards, described_cards, share_cards
+from atoll.launcher.engines.gpus import CUDA, HIP, LIST_GPUS, Gpus, described_gpus, share_gpus
 from atoll.launcher.node.part import Part
 from cli.served import command
 from learner.unedited.test_any_command import LOOP
@@ -35,7 +35,7 @@ def with_tools(tools: dict[str, str], folder: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    ("asked", "cards", "given"),
+    ("asked", "gpus", "given"),
     [
         ([0, 0], "", [None, None]),
         ([0], "0123", [None]),
@@ -46,54 +46,54 @@ def with_tools(tools: dict[str, str], folder: Path) -> str:
         ([0, 0, 0], "45", ["4", "5", "4"]),
     ],
 )
-def test_sites_divide_all_cards(asked: list[int], cards: str, given: list[str | None]) -> None:
-    parts = share_cards([SYNCER, *sites_asking(*asked)], Cards(list(cards)))
+def test_sites_divide_all_gpus(asked: list[int], gpus: str, given: list[str | None]) -> None:
+    parts = share_gpus([SYNCER, *sites_asking(*asked)], Gpus(list(gpus)))
     assert [part.table.env.get(CUDA) for part in parts] == [None, *given]
 
 
-def test_sites_cannot_ask_for_more_cards_than_there_are() -> None:
+def test_sites_cannot_ask_for_more_gpus_than_there_are() -> None:
     with pytest.raises(EngineError, match="5 GPUs are needed for s0, s2, but it has 4"):
-        share_cards(sites_asking(2, 0, 3), Cards(list("0123")))
+        share_gpus(sites_asking(2, 0, 3), Gpus(list("0123")))
 
 
-def test_site_that_chooses_its_own_cards_keeps_them_to_itself() -> None:
+def test_site_that_chooses_its_own_gpus_keeps_them_to_itself() -> None:
     chooser = Part("reef", SiteTable("own", env={CUDA: "1"}))
-    parts = share_cards([chooser, *sites_asking(0)], Cards(list("012"), (HIP, CUDA)))
+    parts = share_gpus([chooser, *sites_asking(0)], Gpus(list("012"), (HIP, CUDA)))
     assert [part.table.env for part in parts] == [{HIP: "1", CUDA: "1"}, {HIP: "0,2", CUDA: "0,2"}]
 
 
-def test_shared_card_is_pointed_out() -> None:
-    first, second, third = share_cards(sites_asking(0, 0, 0), Cards(list("01")))
-    assert described_cards(second, [first, third]) == "has GPU 1"
-    assert "has GPU 0, shared with s2" in described_cards(first, [second, third])
+def test_shared_gpu_is_pointed_out() -> None:
+    first, second, third = share_gpus(sites_asking(0, 0, 0), Gpus(list("01")))
+    assert described_gpus(second, [first, third]) == "has GPU 1"
+    assert "has GPU 0, shared with s2" in described_gpus(first, [second, third])
 
 
 @pytest.mark.parametrize(
     ("tools", "variables", "found"),
     [
-        (NVIDIA_SMI, {}, Cards(["0", "1", "2"])),
-        (NVIDIA_SMI, {CUDA: "2,1"}, Cards(["2", "1"])),
-        (NVIDIA_SMI, {CUDA: ""}, Cards([])),
-        (NVIDIA_SMI, {CUDA: "-1"}, Cards([])),
-        (NVIDIA_SMI, {CUDA: "GPU-8f6e-41,MIG-1/2"}, Cards(["GPU-8f6e-41", "MIG-1/2"])),
-        (AMD_SMI, {}, Cards(["0", "1"])),
-        (ROCM_SMI, {}, Cards(["0", "1"])),
-        (AMD_SMI, {HIP: "1"}, Cards(["1"], (HIP, CUDA))),
-        (AMD_SMI, {"ROCR_VISIBLE_DEVICES": "4,6,7"}, Cards(["0", "1", "2"])),
-        ({}, {}, Cards([])),
+        (NVIDIA_SMI, {}, Gpus(["0", "1", "2"])),
+        (NVIDIA_SMI, {CUDA: "2,1"}, Gpus(["2", "1"])),
+        (NVIDIA_SMI, {CUDA: ""}, Gpus([])),
+        (NVIDIA_SMI, {CUDA: "-1"}, Gpus([])),
+        (NVIDIA_SMI, {CUDA: "GPU-8f6e-41,MIG-1/2"}, Gpus(["GPU-8f6e-41", "MIG-1/2"])),
+        (AMD_SMI, {}, Gpus(["0", "1"])),
+        (ROCM_SMI, {}, Gpus(["0", "1"])),
+        (AMD_SMI, {HIP: "1"}, Gpus(["1"], (HIP, CUDA))),
+        (AMD_SMI, {"ROCR_VISIBLE_DEVICES": "4,6,7"}, Gpus(["0", "1", "2"])),
+        ({}, {}, Gpus([])),
     ],
 )
-def test_cards_are_listed(
-    tools: dict[str, str], variables: dict[str, str], found: Cards, tmp_path: Path
+def test_gpus_are_listed(
+    tools: dict[str, str], variables: dict[str, str], found: Gpus, tmp_path: Path
 ) -> None:
     missing = dict.fromkeys(("amd-smi", "rocm-smi"), "exit 127")  # this machine may have them
     path = with_tools(BROKEN_DRIVER | missing | tools, tmp_path)
-    answer = subprocess.check_output(["sh", "-c", LIST_CARDS], env={"PATH": path, **variables})
-    assert Cards.listed_in(answer.decode()) == found
+    answer = subprocess.check_output(["sh", "-c", LIST_GPUS], env={"PATH": path, **variables})
+    assert Gpus.listed_in(answer.decode()) == found
 
 
 @pytest.mark.slow
-def test_up_says_who_got_which_cards(
+def test_up_says_who_got_which_gpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

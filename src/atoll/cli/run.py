@@ -22,7 +22,7 @@ from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.placeholders import divided, marks_in
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.launcher.node.restarts import Restarts
-from atoll.launcher.node.site_program import SiteJob
+from atoll.launcher.node.site_program import SiteProgram
 from atoll.launcher.node.state import StateFile
 from atoll.launcher.node.supervisor import CommandLine, Supervisor
 
@@ -91,8 +91,8 @@ def run(
     if has_marks:
         command = _divided(command, found)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
-    job = SiteJob(line, found, place, name, checkpoint)
-    code, why, _ = Supervisor(job, Restarts(may_move=True), StateFile()).run()
+    program = SiteProgram(line, found, place, name, checkpoint)
+    code, why, _ = Supervisor(program, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": code, "why": why})

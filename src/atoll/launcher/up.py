@@ -43,7 +43,7 @@ from atoll.launcher.core import ANSWER_S, POLL_S, Action, Answers, Fail, LaunchC
 from atoll.launcher.earlier_model import note_in
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError, last_line, printable
-from atoll.launcher.engines.gpus import described_cards
+from atoll.launcher.engines.gpus import described_gpus
 from atoll.launcher.engines.here import Here
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.outputs import LOG_LINES, remove_part
@@ -160,7 +160,7 @@ class Launch:
         self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
         sites = self._preparation.connect(self.core.needed(sites))
         at_once(self._restart, sites)
-        self._show_cards(sites)
+        self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
         yield from self._follow()
 
@@ -178,13 +178,13 @@ class Launch:
             time.sleep(POLL_S)
             core.status = watcher.poll().status
 
-    def _show_cards(self, sites: list[Part]) -> None:
+    def _show_gpus(self, sites: list[Part]) -> None:
         for site in sites:
             there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
             neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
-            cards = described_cards(site, neighbours)
-            if cards and self._engine(site.name).divides_cards:
-                self.say(site.name, cards)
+            gpus = described_gpus(site, neighbours)
+            if gpus and self._engine(site.name).divides_gpus:
+                self.say(site.name, gpus)
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""

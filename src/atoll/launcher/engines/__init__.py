@@ -58,7 +58,7 @@ class Engine(ABC):
     """Whether sites at any place can reach a syncer here, through SSH."""
     has_shell: ClassVar[bool] = False
     """Whether we log in to its machines, and bring Atoll along."""
-    divides_cards: ClassVar[bool] = False
+    divides_gpus: ClassVar[bool] = False
     """Whether its sites share machines, whose GPUs Atoll divides among them (`cards.py`)."""
     keys: ClassVar[tuple[str, ...]] = ()
     """Which of `folder`, `image` and `options` mean something here."""

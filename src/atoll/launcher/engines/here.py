@@ -26,7 +26,7 @@ from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover
 from atoll.launcher.engines.calls import EngineError, call, last_line
-from atoll.launcher.engines.gpus import LIST_CARDS, Cards, share_cards
+from atoll.launcher.engines.gpus import LIST_GPUS, Gpus, share_gpus
 from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState
 from atoll.launcher.node.state import STATE
 from atoll.threads import log_crash, new_thread
@@ -40,7 +40,7 @@ class Here(Engine):
 
     poll_s = 0.0
     is_always_paid = True
-    divides_cards = True
+    divides_gpus = True
     loses_files = False
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -55,7 +55,7 @@ class Here(Engine):
         if any(part.table.nodes > 1 for part in parts):
             raise EngineError("this machine is only one node: remove `nodes`")
         self._num_sites = max(1, sum(not part.is_syncer for part in parts))
-        return share_cards(parts, Cards.listed_in(call(["sh", "-c", LIST_CARDS]).stdout))
+        return share_gpus(parts, Gpus.listed_in(call(["sh", "-c", LIST_GPUS]).stdout))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         home = self._parts / part.name

@@ -19,7 +19,7 @@ from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover, host_keys_in, server_in
 from atoll.launcher.engines.calls import EngineError, call
-from atoll.launcher.engines.gpus import LIST_CARDS, Cards, share_cards
+from atoll.launcher.engines.gpus import LIST_GPUS, Gpus, share_gpus
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launcher.engines.shell import Shell
@@ -100,7 +100,7 @@ class Ssh(ShellEngine):
     is_always_paid = True
     loses_files = False
     takes_tunnels = True
-    divides_cards = True
+    divides_gpus = True
     keys = ("folder",)
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -114,8 +114,8 @@ class Ssh(ShellEngine):
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes != len(self._nodes) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        of_nodes = [Cards.listed_in(node.run(LIST_CARDS)) for node in self._nodes]
-        return share_cards(parts, min(of_nodes, key=lambda cards: len(cards.names)))
+        of_nodes = [Gpus.listed_in(node.run(LIST_GPUS)) for node in self._nodes]
+        return share_gpus(parts, min(of_nodes, key=lambda gpus: len(gpus.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)

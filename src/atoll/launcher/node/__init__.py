@@ -1,8 +1,9 @@
-"""What runs on each machine of a run: one supervisor, which keeps one command going.
+"""The code that runs on each node (machine) of a run: a supervisor that keeps one program running.
 
-The command is the syncer (`syncer_job.py`) or a site's trainer (`site_job.py`). The supervisor
-restarts it by one rule (`restarts.py`), and writes down how it is doing (`state.py`).
+The program is the syncer (`syncer_program.py`) or a site's training command (`site_program.py`).
+The supervisor restarts both by the same rule (`restarts.py`), and reports their state in a file
+(`state.py`).
 
-Under `atoll up`, a script (`part.py`) sets the machine up and starts the supervisor. At a site it
-also keeps a tunnel to the syncer open (`keeper.py`). `atoll run` starts the supervisor directly.
+Under `atoll up`, a script (`part.py`) sets up the node and starts the supervisor. At a site, the
+node also keeps a tunnel to the syncer open (`keeper.py`). `atoll run` starts a supervisor directly.
 """

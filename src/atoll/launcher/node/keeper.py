@@ -35,7 +35,7 @@ from atoll.launcher.config.sites import HERE
 from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.launcher.node.restarts import Restarts
-from atoll.launcher.node.site_program import SiteJob
+from atoll.launcher.node.site_program import SiteProgram
 from atoll.launcher.node.state import Heard, StateFile
 from atoll.launcher.node.supervisor import CommandLine, Supervisor
 from atoll.launcher.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
@@ -104,7 +104,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         checkpoint.mkdir(parents=True, exist_ok=True)
         # It may take any time to start, because downloading a large model takes hours.
         line = CommandLine(shlex.split(part.table.command))
-        job = SiteJob(line, invite, str(file), part.name, checkpoint)
+        program = SiteProgram(line, invite, str(file), part.name, checkpoint)
         restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
         stopped_by_us: list[ExitReason] = []
 
@@ -113,7 +113,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             os.kill(os.getpid(), signal.SIGTERM)
 
         new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
-        reason = Supervisor(job, restarts, report).run()
+        reason = Supervisor(program, restarts, report).run()
         reason = stopped_by_us[0] if stopped_by_us else reason
         report.update(is_sent_home=reason.is_sent_home)
         if reason.code == site.MISTAKE and not reason.is_sent_home:

@@ -39,8 +39,8 @@ log = logging.getLogger("atoll.run")
 
 
 @dataclass(frozen=True, slots=True)
-class SiteJob:
-    """A `Supervised`. It gives `line` its environment. `place` is where `invite` was read from."""
+class SiteProgram:
+    """A `Program`. It gives `line` its environment. `place` is where `invite` was read from."""
 
     line: CommandLine
     invite: Invite
@@ -54,7 +54,7 @@ class SiteJob:
         return self.checkpoint / f"{self.name}.over"
 
     def command(self) -> CommandLine | ExitReason:
-        """See `Supervised`."""
+        """See `Program`."""
         if self._was_over():
             return ExitReason(0, OVER_ALREADY)
         return replace(self.line, env=self._environment())
@@ -101,18 +101,18 @@ class SiteJob:
         return False
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Supervised`."""
+        """See `Program`."""
         return attempt.why_not_joining
 
     def joined(self) -> None:
-        """See `Supervised`."""
+        """See `Program`."""
         log.info("the command has joined the run")  # some trainers hide the learner's log
         with suppress(OSError):
             delete_file(self._over_file)  # the budget may have been raised
         announce_final_loss(self.invite, self.name)
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Supervised`."""
+        """See `Program`."""
         if attempt.has_seen_end:
             self._note_end(attempt)
         if attempt.finished_steps is not None:

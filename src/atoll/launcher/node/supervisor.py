@@ -1,6 +1,7 @@
 """A node's supervisor: runs a command until the run is over, restarts it, and says why it ended.
 
-The command is a site's (`site_job.py`) or the syncer (`syncer_job.py`). `restarts.py` has the rule.
+The command is a site's (`site_program.py`) or the syncer (`syncer_program.py`).
+`restarts.py` has the rule.
 
     exit code   meaning                                    what a scheduler should do
     0           the run or this site's work is over        nothing
@@ -68,7 +69,7 @@ class CommandLine:
     """Whether its output goes to standard error instead."""
 
 
-class Supervised(Protocol):
+class Program(Protocol):
     """What differs between a site and the syncer."""
 
     def command(self) -> CommandLine | ExitReason:
@@ -87,8 +88,8 @@ class Supervised(Protocol):
 class Supervisor:
     """Call `run` in the main thread."""
 
-    def __init__(self, job: Supervised, restarts: Restarts, report: StateFile) -> None:
-        self._job, self._restarts, self._report = job, restarts, report
+    def __init__(self, program: Program, restarts: Restarts, report: StateFile) -> None:
+        self._program, self._restarts, self._report = program, restarts, report
         self._told_at_s: float | None = None
         """When it was told to stop."""
         self._is_hurried = False
@@ -99,12 +100,12 @@ class Supervisor:
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                 signal.signal(number, self._on_signal)
         while not self._is_stopping:
-            command = self._job.command()
+            command = self._program.command()
             if isinstance(command, ExitReason):
                 return command
             attempt = self._attempt(command)
             self._report.update(finished_steps=attempt.finished_steps)
-            end = self._job.ended(attempt)
+            end = self._program.ended(attempt)
             reason = self._after_failure(end) if isinstance(end, FailedStart) else end
             if reason:
                 return reason
@@ -203,7 +204,7 @@ class Supervisor:
             elif attempt.has("joined"):
                 joined_s = time.monotonic()
                 self._report.update(stage="running")
-                self._job.joined()
+                self._program.joined()
             elif attempt.has("joining"):
                 continue  # the learner says what it is waiting for, and has its own limit
             elif 0 < start_s < took_s:
@@ -211,7 +212,7 @@ class Supervisor:
             elif took_s > remind_s:
                 remind_s *= 2
                 text = "the command hasn't joined the run after %.0f s: %s"
-                log.info(text, took_s, self._job.why_not_joining(attempt))
+                log.info(text, took_s, self._program.why_not_joining(attempt))
         attempt.status = process.poll()
 
 

@@ -44,36 +44,36 @@ def keep_syncer(part: Part, home: Path) -> ExitReason:
             (folder.root / name).parent.mkdir(parents=True, exist_ok=True)
             replace_private(folder.root / name, text.encode())
     folder.begin(parse(tomllib.loads(part.settings)))
-    job = SyncerJob(part, folder)
+    program = SyncerProgram(part, folder)
     if part.max_alone_s and not part.keeps_serving:
-        new_thread("needless", job.stop_if_needless, on_crash=exit_on_crash).start()
+        new_thread("needless", program.stop_if_needless, on_crash=exit_on_crash).start()
     # Another node would rarely help: it needs no GPU, and mostly fails because its store is away.
     restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
-    return Supervisor(job, restarts, StateFile(home)).run()
+    return Supervisor(program, restarts, StateFile(home)).run()
 
 
 @dataclass(frozen=True, slots=True)
-class SyncerJob:
-    """A `Supervised`. Unlike a trainer's, the syncer's exit code can be trusted."""
+class SyncerProgram:
+    """A `Program`. Unlike a trainer's, the syncer's exit code can be trusted."""
 
     part: Part
     folder: RunFolder
 
     def command(self) -> CommandLine:
-        """See `Supervised`."""
+        """See `Program`."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
         placement = {site.PLACEMENT: self.part.placement} if self.part.has_store else {}
         return CommandLine(words, dict(os.environ) | placement, leave_s=LEAVE_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Supervised`."""
+        """See `Program`."""
         return "Atoll is still loading"
 
     def joined(self) -> None:
-        """See `Supervised`. The syncer logs that itself."""
+        """See `Program`. The syncer logs that itself."""
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Supervised`."""
+        """See `Program`."""
         if attempt.status == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.status == site.MISTAKE:
