@@ -27,7 +27,7 @@ from _common import Spread, machine, spread, write_results
 from atoll.core.learner.core import LearnerCore
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import Conditions, World
 
 WARM_S = 32.0
@@ -108,7 +108,7 @@ def streams(M: int, num_steps: int) -> list[Kept]:
     settings = ProtocolSettings(M=M, P=24, H=24, K=1)
     run = RunSettings("speed", "layout", 10**12, dataset_items=10**9, lease_items=10**4)
     link = Link(delay_s=0.02, bulk_s=0.3)
-    islands = [Island(f"island-{number:04}", link=link) for number in range(M)]
+    islands = [SiteSpec(f"island-{number:04}", link=link) for number in range(M)]
     world = World(settings, run, islands, Conditions(seed=1, check=False))
     steps = num_steps if M < 100 else max(8, num_steps // 4)
     world.run_for(WARM_S)

@@ -12,7 +12,7 @@ import argparse
 from collections.abc import Sequence
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
 
@@ -54,7 +54,7 @@ def shares_merged(kinds: Sequence[Kind], seed: int, seconds: float) -> tuple[flo
     settings = ProtocolSettings(M=len(kinds))
     sizes = body_sizes([FRAGMENT_NUMEL] * settings.P, "int4", "int4")
     islands = [
-        Island(f"island-{number}", step_s, link=Link(up_bytes_s=sizes.up[0] / upload_s))
+        SiteSpec(f"island-{number}", step_s, link=Link(up_bytes_s=sizes.up[0] / upload_s))
         for number, (step_s, upload_s) in enumerate(kinds)
     ]
     # Without its sizes, a run wouldn't fit its rounds to the links.

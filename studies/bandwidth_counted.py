@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import Lane, body_sizes
 from atoll.simulator.world import Conditions, World
@@ -92,7 +92,7 @@ def decoupled_world(job: Job, bytes_s: float) -> World:
     """Equally fast learners, one per data centre, on links with this rate in both directions."""
     link = Link(delay_s=0.01, up_bytes_s=bytes_s, down_bytes_s=bytes_s)
     islands = [
-        Island(f"site-{number}", job.step_s, 0.0, link, joins_at_s=0.01 * number)
+        SiteSpec(f"site-{number}", job.step_s, 0.0, link, joins_at_s=0.01 * number)
         for number in range(job.num_sites)
     ]
     settings = ProtocolSettings(M=job.num_sites, P=job.P, H=job.H, tau="auto", receipt="keep")

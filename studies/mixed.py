@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from atoll.core.settings import RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import Conditions
 from chips.fleet import (
     ENDLESS_TOKENS,
@@ -104,7 +104,7 @@ def _world(method: Method) -> ChipWorld:
     step_s, half = CHIPS.step_s, LEARNERS // 2
     link = Link(PROTOCOL.control_s, bulk_s=PROTOCOL.transfer_s / method.protocol.P)
     islands = [
-        Island(
+        SiteSpec(
             f"island-{number:03}",
             step_s * (1 + SLOWER if number >= half else 1.0),
             CHIPS.step_jitter,
@@ -127,7 +127,7 @@ def _merged_s(nodes: list[ChipNode]) -> float:
     for node in nodes:
         holdings = node.core.state.holdings
         merged = sum(each.ledger.merged for each in holdings) / len(holdings)
-        merged_s += merged / TOKENS_PER_SLICE * node.island.step_s
+        merged_s += merged / TOKENS_PER_SLICE * node.spec.step_s
     return merged_s
 
 

@@ -22,7 +22,7 @@ from typing import Final
 from atoll.core import events as ev
 from atoll.core.reasons import ENDED
 from atoll.core.settings import RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
 from chips.fleet import ENDLESS_TOKENS, PROTOCOL, method_of
@@ -124,8 +124,8 @@ def paces_of_extra(extra: float) -> list[float]:
     return [1.0] * whole + ([rest] if rest > SMALLEST_PACE else [])
 
 
-def _island(name: str, pace: float, link: Link) -> Island:
-    return Island(name, CHIPS.step_s / pace, CHIPS.step_jitter, link)
+def _island(name: str, pace: float, link: Link) -> SiteSpec:
+    return SiteSpec(name, CHIPS.step_s / pace, CHIPS.step_jitter, link)
 
 
 def draw(results: list[Scavenged]) -> None:

@@ -38,7 +38,7 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.simulator.invariants import Violation
 from atoll.simulator.learner_node import LearnerNode
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import BodySizes
 from atoll.simulator.world import Conditions, World
@@ -215,7 +215,7 @@ def _growing(settings: ProtocolSettings, dice: random.Random) -> ProtocolSetting
     return replace(settings, first_H=first_H, growing_rounds=rounds)
 
 
-def _draw_island(dice: random.Random, name: str) -> Island:
+def _draw_island(dice: random.Random, name: str) -> SiteSpec:
     link = Link(
         delay_s=dice.choice([0.001, 0.05, 0.3]),
         jitter_s=dice.choice([0.0, 0.05]),
@@ -225,10 +225,10 @@ def _draw_island(dice: random.Random, name: str) -> Island:
         bulk_s=dice.choice([0.0, 0.2, 2.0]),
     )
     step_s = dice.choice([0.4, 0.5, 0.5, 0.6, 4.0])
-    return Island(name, step_s, dice.choice([0.0, 0.1]), link, joins_at_s=dice.random() * 3)
+    return SiteSpec(name, step_s, dice.choice([0.0, 0.1]), link, joins_at_s=dice.random() * 3)
 
 
-def _slowed(island: Island, slower: float, num_processes: int) -> Island:
+def _slowed(island: SiteSpec, slower: float, num_processes: int) -> SiteSpec:
     link = island.link
     link = replace(
         link,
@@ -388,8 +388,8 @@ class Storm:
 
     def _change_link(self) -> None:
         node = self._learner()
-        node.island = replace(
-            node.island, link=_with_new_speeds(node.island.link, self.dice, self.slower)
+        node.spec = replace(
+            node.spec, link=_with_new_speeds(node.spec.link, self.dice, self.slower)
         )
 
     def _leave(self) -> None:
@@ -421,8 +421,8 @@ def heal(world: World) -> None:
         node.mend_link()
         node.stalled_until_s = 0.0
         node.next_defect = ""
-        node.island = replace(
-            node.island, link=replace(node.island.link, loss=0.0, duplicate=0.0, reorder=0.0)
+        node.spec = replace(
+            node.spec, link=replace(node.spec.link, loss=0.0, duplicate=0.0, reorder=0.0)
         )
         if node.frozen:
             node.kill()
@@ -437,7 +437,7 @@ def expect_progress(world: World, slower: float = 1.0) -> None:
     since_s = world.clock.now_s
     before = dict(world.checks.versions)
     merged_before = len(world.checks.merged_in)
-    step_s = max(node.island.step_s for node in world.learners.values())
+    step_s = max(node.spec.step_s for node in world.learners.values())
     settings = world.settings
     limit_s = 200.0 * max(1, slower) + world.run.max_away_s  # the last faults may still last
     limit_s += 12 * settings.H * step_s * (1 + settings.P / 2)
@@ -486,7 +486,7 @@ def expect_end(world: World) -> None:
 def _expect_last_work(world: World, storm: Storm) -> None:
     """Stop the run. It has to end despite one more fault, and without one lack nobody's work."""
     nodes = world.learners.values()
-    step_s = max(node.island.step_s for node in nodes)
+    step_s = max(node.spec.step_s for node in nodes)
     world.run_for(50.0 * storm.slower)  # the last evaluation or restart is over by then
     state = world.syncer.core.state
     counted = [member for member in state.roster.live() if state.workload.life_of(member).unmerged]
@@ -524,7 +524,7 @@ def _expect_shares(world: World) -> None:
         def has_advanced() -> bool:
             return state.spent > spent and all(payload.counted[e] > before[e] for e in before)
 
-        step_s = max(4.0, *(node.island.step_s for node in nodes))
+        step_s = max(4.0, *(node.spec.step_s for node in nodes))
         limit_s = 25 * step_s * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)
         if not world.run_until(has_advanced, limit_s):
             raise Violation(f"the model is still held: {world.syncer.core.status()}")
@@ -532,7 +532,7 @@ def _expect_shares(world: World) -> None:
 
 def _round_s(node: LearnerNode, world: World) -> float:
     """How long the learner's link needs for a round; 0 if it has no limit."""
-    link = node.island.link
+    link = node.spec.link
     slowest_bytes_s = min(link.up_bytes_s, link.down_bytes_s)
     return world.run.up_bytes / slowest_bytes_s if slowest_bytes_s else 0.0
 
@@ -544,14 +544,14 @@ def _keeps_up(node: LearnerNode, world: World) -> bool:
     Versions can come up to a step earlier than every H steps: a learner that had nearly finished a
     step at one call needs only H - 1 more whole steps until the next.
     """
-    fastest_s = min(each.island.step_s for each in world.learners.values())
-    link, step_s = node.island.link, node.island.step_s
-    if node.island.num_processes > 1:  # the cut and the install each wait for another step
+    fastest_s = min(each.spec.step_s for each in world.learners.values())
+    link, step_s = node.spec.link, node.spec.step_s
+    if node.spec.num_processes > 1:  # the cut and the install each wait for another step
         step_s *= 3
     there_and_back_s = 2 * (link.bulk_s + link.delay_s + link.jitter_s) + 4 * link.delay_s + step_s
     if world.settings.unmerged == "drop" and 4 * step_s > world.settings.H * fastest_s:
         return False
-    if node.island.is_guest and 2 * _round_s(node, world) > world.settings.H * fastest_s:
+    if node.spec.is_guest and 2 * _round_s(node, world) > world.settings.H * fastest_s:
         return False  # rounds don't grow for its link, which also has to catch up after a fault
     return there_and_back_s < world.settings.max_staleness * (world.settings.H - 1) * fastest_s
 
@@ -580,7 +580,7 @@ def _expect_data(world: World) -> None:
 
 
 def _without_lease(world: World) -> list[str]:
-    nodes = [node for node in world.learners.values() if not node.island.is_guest]
+    nodes = [node for node in world.learners.values() if not node.spec.is_guest]
     return [n.name for n in nodes if n.core.state.phase == TRAINING and not n.core.state.run.leases]
 
 

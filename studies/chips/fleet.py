@@ -14,7 +14,7 @@ from atoll.core import effects as fx
 from atoll.core.learner.state import TRAINING
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.simulator.learner_node import LearnerNode
-from atoll.simulator.network import Island
+from atoll.simulator.network import SiteSpec
 from atoll.simulator.world import Conditions, World
 from chips.island import ChipIsland
 
@@ -172,9 +172,9 @@ class ChipNode(LearnerNode):
 
     world: ChipWorld
 
-    def __init__(self, world: ChipWorld, island: Island):
-        super().__init__(world, island)
-        self.chips = world.chips[island.name]
+    def __init__(self, world: ChipWorld, spec: SiteSpec):
+        super().__init__(world, spec)
+        self.chips = world.chips[spec.name]
         self.pause_s = 0.0
         self.next_cut_step = 0
         self.stepping = False
@@ -196,7 +196,7 @@ class ChipNode(LearnerNode):
     def _train(self) -> int:
         """Do a step on the present slices, then react to those that failed or came back."""
         now_s, chips = self.world.clock.now_s, self.chips
-        self.absent_slice_s += self.island.step_s * (chips.num_slices - chips.num_active)
+        self.absent_slice_s += self.spec.step_s * (chips.num_slices - chips.num_active)
         end = chips.step_ends(now_s)
         self.pause_s = end.pause_s
         if end.is_dead and not self.world.method.waits:
@@ -279,7 +279,7 @@ class ChipWorld(World):
         self,
         method: Method,
         run: RunSettings,
-        islands: list[Island],
+        islands: list[SiteSpec],
         conditions: Conditions,
         chips: dict[str, ChipIsland],
     ):

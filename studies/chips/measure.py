@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from atoll.core.settings import RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import Conditions
 from chips.fleet import (
     ENDLESS_TOKENS,
@@ -156,7 +156,7 @@ def chip_world(run: ChipRun, constants: ChipConstants, conditions: Conditions) -
     link = Link(PROTOCOL.control_s, bulk_s=PROTOCOL.transfer_s / method.protocol.P)
     names = [f"island-{number:03}" for number in range(run.learners)]
     islands = [
-        Island(name, step_s, constants.step_jitter, link, step_s * number / run.learners)
+        SiteSpec(name, step_s, constants.step_jitter, link, step_s * number / run.learners)
         for number, name in enumerate(names)
     ]
     settings = RunSettings("chips", "layout", ENDLESS_TOKENS, max_away_s=DAY_S)

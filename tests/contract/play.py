@@ -17,7 +17,7 @@ from atoll.core.syncer.causes import causes_of
 from atoll.launcher.config.sites import SYNCER, SiteTable
 from atoll.launcher.core import EXIT_CODES, Answers, Fail, LaunchCore, ToPart
 from atoll.launcher.node.part import Part, PartState
-from atoll.simulator.network import Island
+from atoll.simulator.network import SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, World
 from contract.cases import FOR_EVER_S, MAX_HELD_S, Case, Fault, H, draw
@@ -61,7 +61,7 @@ class JobWorld(World):
         settings = ProtocolSettings(M=case.M, P=P, H=H, beat_s=15.0, silence_s=45.0)
         steps = case.steps_of(case.machines[0]) * case.has_steps_option
         run = RunSettings("r", "layout", budget_steps=steps, data=case.data)
-        islands = [Island(name, joins_at_s=10 * FOR_EVER_S) for name in names]
+        islands = [SiteSpec(name, joins_at_s=10 * FOR_EVER_S) for name in names]
         scripts = Scripts()
         super().__init__(settings, run, islands, Conditions(case.seed, check=False), scripts)
         scripts.world, self.sites = self, cast(dict[str, Site], self.learners)

@@ -50,7 +50,7 @@ from atoll.learner.dataloader.dealing import WHOLE_STEPS
 from atoll.learner.dataloader.streams import MARGIN_STEPS, StreamSeat
 from atoll.learner.driver import Channel
 from atoll.simulator.learner_node import LearnerNode
-from atoll.simulator.network import Island
+from atoll.simulator.network import SiteSpec
 from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class Site(LearnerNode):
 
     world: JobWorld
 
-    def __init__(self, world: JobWorld, island: Island) -> None:
+    def __init__(self, world: JobWorld, island: SiteSpec) -> None:
         super().__init__(world, island)
         self.number = world.names.index(self.name)
         # Nothing may depend on a name, so that a seed can be played again with other names.
@@ -368,11 +368,11 @@ class Site(LearnerNode):
         self._after(POLL_S, self._await_end)
 
     def _step_s(self) -> float:
-        jitter = 1 + self.island.step_jitter * (2 * self.step_dice.random() - 1)
+        jitter = 1 + self.spec.step_jitter * (2 * self.step_dice.random() - 1)
         return self._num_samples * self.machine.sample_s * jitter
 
     def _time_step(self) -> None:
-        self.island = replace(self.island, step_s=self._num_samples * self.machine.sample_s)
+        self.spec = replace(self.spec, step_s=self._num_samples * self.machine.sample_s)
         super()._time_step()
 
     def _leases_held(self) -> tuple[int, int]:

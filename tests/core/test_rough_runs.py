@@ -29,7 +29,7 @@ from atoll.core.settings import RunSettings
 from atoll.core.syncer.core import SyncerCore
 from atoll.core.syncer.state import SyncerState
 from atoll.simulator.learner_node import LearnerNode
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.world import Conditions, Core, World
 from pair import HandLearner, HandSyncer, codes, new_pseudo_gradient, of
@@ -154,7 +154,7 @@ def rough_world(dice: random.Random, seed: int) -> RoughWorld:
     for name in "abcd"[: settings.M]:
         delay_s, bulk_s = dice.choice([0.01, 0.3]), dice.choice([0.0, 1.0])
         link = Link(delay_s, delay_s, loss=0.2, duplicate=0.2, reorder=0.5, bulk_s=bulk_s)
-        islands.append(Island(name, 1.0, 0.5, link, num_processes=1 + seed % 2))
+        islands.append(SiteSpec(name, 1.0, 0.5, link, num_processes=1 + seed % 2))
     conditions = Conditions(seed, merge_s=dice.choice([0.01, 1.0]))
     world = RoughWorld(settings, run, islands, conditions, Copies())
     world.twins = {}

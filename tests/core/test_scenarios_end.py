@@ -18,13 +18,15 @@ from atoll.core.states import FINISHING, INITIAL, TRAINING
 from atoll.core.syncer.causes import causes_of
 from atoll.core.workload.verdict import ALL_TRAINED
 from atoll.simulator.jobs import PlayedJob, TrainingJob
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from pair import STEP_TOKENS, HandSyncer, calls_in, news_in, of, sail
 
 GIGABIT = Link(0.04, up_bytes_s=125e6, down_bytes_s=125e6)
 
 
-def job(*islands: Island, steps: int = 60, batches: tuple[int, ...] = (), **more: Any) -> PlayedJob:
+def job(
+    *islands: SiteSpec, steps: int = 60, batches: tuple[int, ...] = (), **more: Any
+) -> PlayedJob:
     """Sites "a", "b", ... fine-tune a small model, unless `more` says otherwise."""
     sites = tuple(
         replace(island, name=name, weights="same")
@@ -35,8 +37,8 @@ def job(*islands: Island, steps: int = 60, batches: tuple[int, ...] = (), **more
     return PlayedJob(whole, beat_s=min(site.step_s for site in sites) / 2)
 
 
-def site(step_s: float = 1.0, **more: Any) -> Island:
-    return replace(Island("", step_s, link=GIGABIT), **more)
+def site(step_s: float = 1.0, **more: Any) -> SiteSpec:
+    return replace(SiteSpec("", step_s, link=GIGABIT), **more)
 
 
 def steps_of(played: PlayedJob) -> dict[str, int]:
@@ -252,7 +254,7 @@ def test_slower_world_makes_the_same_run(params: float, mbit_s: float, num_proce
         bytes_s = mbit_s * 125e3 / factor
         link = Link(0.04 * factor, up_bytes_s=bytes_s, down_bytes_s=bytes_s)
         sites = tuple(
-            Island(name, factor, link=link, weights="same", num_processes=num_processes)
+            SiteSpec(name, factor, link=link, weights="same", num_processes=num_processes)
             for name in "abc"
         )
         whole = TrainingJob(int(params), sites, dict.fromkeys("abc", 8), 600, merging_s=factor)

@@ -329,8 +329,8 @@ def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> No
 @pytest.mark.slow
 def test_learners_with_different_links_share_a_run() -> None:
     run = sail([1.0, 1.0, 1.0], H=24, P=6)
-    run["b"].island = replace(run["b"].island, link=ROUGH)
-    run["c"].island = replace(run["c"].island, link=replace(FAST, bulk_s=1.5))
+    run["b"].spec = replace(run["b"].spec, link=ROUGH)
+    run["c"].spec = replace(run["c"].spec, link=replace(FAST, bulk_s=1.5))
     run.go(300.0)
     for name in "abc":
         assert run.fates(name)["merged"] > 0.8

@@ -18,7 +18,7 @@ from atoll.core.learner.core import LAST_VERSIONS_S, NO_FINAL_MODEL
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.causes import causes_of
 from atoll.core.troubles import UNSENT
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
@@ -56,7 +56,7 @@ class Work(Payload):
 
 def start(
     params: float,
-    sites: list[Link | Island],
+    sites: list[Link | SiteSpec],
     steps: int,
     busy_s: float = 0.0,
     is_new: bool = False,
@@ -64,7 +64,7 @@ def start(
 ) -> Run:
     """Sites "a", "b", ... fine-tune the same model, for `steps` each."""
     islands = [
-        site if isinstance(site, Island) else Island(name, STEP_S, link=site)
+        site if isinstance(site, SiteSpec) else SiteSpec(name, STEP_S, link=site)
         for name, site in zip("abcdefgh", sites, strict=False)
     ]
     islands = [replace(island, weights=island.weights or "base") for island in islands]
@@ -118,7 +118,7 @@ def degraded(run: Run) -> str:
     ids=["1B", "8B", "8B, 1 Gbit/s", "none near", "thin uplink", "thin downlink", "12B"],
 )
 def test_every_site_gets_its_share(
-    params: float, sites: list[Link | Island], steps: int, expected: int
+    params: float, sites: list[Link | SiteSpec], steps: int, expected: int
 ) -> None:
     run = start(params, sites, steps).go(steps * STEP_S / 2)
     assert sync_interval(run) == pytest.approx(expected, abs=1) and not degraded(run)
@@ -158,7 +158,7 @@ def test_fast_links_change_nothing() -> None:
 def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
     run = start(1e9, [NEAR, link(100)], 1200).go(200.0)
     for mbit_s, for_s, expected in ((10, 1400.0, 255), (100, 300.0, 26)):
-        run["b"].island = replace(run["b"].island, link=link(mbit_s))
+        run["b"].spec = replace(run["b"].spec, link=link(mbit_s))
         assert sync_interval(run.go(for_s)) == pytest.approx(expected, abs=1)
     assert min(finish(run).values()) > 0.9
 
@@ -170,13 +170,13 @@ def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 45.0)
     run = start(1e9, [link(100), link(100)], 1200).go(180.0)  # version 0 takes 80 s
     for node in run.world.learners.values():
-        node.island = replace(node.island, link=link(10))
+        node.spec = replace(node.spec, link=link(10))
     assert run.go(700.0).syncer.state.roster.members["a"].arrive_s < 100.0, "an upload takes 53 s"
 
 
 @pytest.mark.slow
 def test_late_site_catches_up_over_a_thin_link() -> None:
-    run = start(1e9, [NEAR, Island("b", STEP_S, link=link(100), joins_at_s=300.0)], 2000)
+    run = start(1e9, [NEAR, SiteSpec("b", STEP_S, link=link(100), joins_at_s=300.0)], 2000)
     assert run.go(330.0).syncer.status()["remark"] == "still downloading the model: b"
     run.until(lambda: run["b"].step > 0, 1000.0)
     since_s = run.go(300.0).now_s
@@ -235,14 +235,14 @@ def test_site_that_is_not_worth_waiting_for_is_told_what_it_would_need() -> None
 
 @pytest.mark.slow
 def test_thin_site_among_many_counts_only_if_its_data_is_needed() -> None:
-    sites: list[Link | Island] = [*[NEAR] * 7, link(100)]
+    sites: list[Link | SiteSpec] = [*[NEAR] * 7, link(100)]
     assert sync_interval(start(8e9, sites, 2000).go(20.0)) <= 12
     assert sync_interval(start(8e9, sites, 2000, data="non-iid").go(20.0)) == 204
 
 
 @pytest.mark.slow
 def test_guest_that_plays_slow_sets_neither_the_sync_interval_nor_the_end() -> None:
-    run = start(1e9, [NEAR, Island("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
+    run = start(1e9, [NEAR, SiteSpec("x", STEP_S, link=link(10), is_guest=True)], 100).go(100.0)
     assert sync_interval(run) <= 24
     run.until(lambda: run["a"].over_code == ENDED, 130.0)
 
@@ -265,7 +265,7 @@ def test_site_whose_link_was_too_slow_for_long_counts_again_when_it_recovers() -
         and sync_interval(run) <= 24
         and not thin.over_code
     )
-    thin.island = replace(thin.island, link=NEAR)
+    thin.spec = replace(thin.spec, link=NEAR)
     assert not run.go(1200.0).syncer.state.interval.too_slow
     assert "d" in run.rounds[-1].names
 
@@ -286,7 +286,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
 ) -> None:
     """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
-    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
+    run = start(8e7, [NEAR, SiteSpec("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
     assert "until the link of b has been measured" in run.syncer.status()["pause"]
     run.go(100.0)
     assert max(fragment.version for fragment in run.syncer.state.fragments) <= 2
@@ -298,7 +298,7 @@ def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 1000.0)
-    run = start(8e7, [NEAR, Island("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 100).go(280.0)
+    run = start(8e7, [NEAR, SiteSpec("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 100).go(280.0)
     assert not run.syncer.status()["pause"]
     assert min(fragment.version for fragment in run.syncer.state.fragments) > 1
 
@@ -346,7 +346,7 @@ def codings(run: Run) -> list[str]:
 def test_bits_of_a_new_model_follow_its_link() -> None:
     run = start(1e9, [NEAR, link(200)], 900, is_new=True)
     for mbit_s, coding in ((200, USUAL), (24, "int2"), (200, USUAL), (70, "int2")):
-        run["b"].island = replace(run["b"].island, link=link(mbit_s))
+        run["b"].spec = replace(run["b"].spec, link=link(mbit_s))
         assert codings(run.go(400.0)) == [coding, USUAL, coding]
     assert "with 2 bits per value" in run.syncer.status()["sync_interval_why"]
     assert min(finish(run).values()) > 0.9

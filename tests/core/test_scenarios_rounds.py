@@ -142,7 +142,7 @@ def eight() -> Run:
     """A run with M = 8 and P = H = 24, steps of 1 s, and transfers of 0.5 s."""
     run = sail([1.0] * 8, Link(0.05, bulk_s=0.45), P=24, H=24, tau=3)
     for node in run.world.learners.values():
-        node.island = replace(node.island, step_jitter=0.05)
+        node.spec = replace(node.spec, step_jitter=0.05)
     return run.go(130.0)
 
 
@@ -559,7 +559,7 @@ def test_rounds_wait_for_a_slow_link_only_if_it_keeps_up(
     upload_s: float, shares: tuple[float, float]
 ) -> None:
     run = sail([1.0, 1.0], P=4, H=24, tau="auto", receipt="overwrite")
-    run["b"].island = replace(run["b"].island, link=Link(0.01, bulk_s=upload_s))
+    run["b"].spec = replace(run["b"].spec, link=Link(0.01, bulk_s=upload_s))
     run.go(600.0)
     merged = [run.fates(name).get("merged", 0.0) for name in "ab"]
     assert merged[0] >= shares[0] and merged[1] >= shares[1], merged
@@ -597,7 +597,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
 def test_learner_with_a_slow_link_sends_longer_pseudo_gradients() -> None:
     slow = Link(0.01, bulk_s=6.0)
     run = sail([1.0, 1.0], P=8, H=16)
-    run["b"].island = replace(run["b"].island, link=slow)
+    run["b"].spec = replace(run["b"].spec, link=slow)
     run.at_rest()
     most = 0
     for _ in range(600):
@@ -618,7 +618,7 @@ def test_learner_with_a_slow_link_sends_longer_pseudo_gradients() -> None:
 @pytest.mark.slow
 def test_learner_that_is_always_a_little_late_loses_nothing() -> None:
     run = sail([1.0, 1.0], P=4, H=16)
-    run["b"].island = replace(run["b"].island, link=Link(0.01, bulk_s=3.0))
+    run["b"].spec = replace(run["b"].spec, link=Link(0.01, bulk_s=3.0))
     run.go(500.0)
     late = [each for each in run.merges_since(60.0) if "b" not in each.names]
     assert len(late) > 20, "every other round is missed"
@@ -645,7 +645,7 @@ def test_learner_queues_two_uploads_with_most_unsent_work_first() -> None:
 def test_all_fragments_are_merged_equally_often_over_a_slow_link(bulk_s: float) -> None:
     """An upload takes exactly 1/4 or 1/2 of H steps, so the order never changes by chance."""
     run = sail([1.0, 1.0], P=8, H=8, tau="auto", receipt="overwrite")
-    run["b"].island = replace(run["b"].island, link=Link(0.01, bulk_s=bulk_s))
+    run["b"].spec = replace(run["b"].spec, link=Link(0.01, bulk_s=bulk_s))
     run.go(300.0)
     of_b = [each.fragment for each in run.merges_since(60.0) if "b" in each.names]
     times = [of_b.count(fragment) for fragment in range(8)]

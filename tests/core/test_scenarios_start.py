@@ -8,7 +8,7 @@ import pytest
 
 from atoll.core.learner.state import TRAINING
 from atoll.core.states import INITIAL
-from atoll.simulator.network import Island
+from atoll.simulator.network import SiteSpec
 from core.test_scenarios_links import NEAR, STEP_S, finish, link, start, sync_interval
 from pair import Run
 
@@ -38,7 +38,7 @@ def test_sites_train_at_once_and_share_the_upload_and_none_of_that_work_is_lost(
 
 
 def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
-    near = Island("b", STEP_S, link=NEAR, joins_at_s=15.0)
+    near = SiteSpec("b", STEP_S, link=NEAR, joins_at_s=15.0)
     run = start(8e9, [THIN, near], 820)
     assert until_saved(run) < 20.0 and run.syncer.state.initialiser == "a"
 
@@ -46,7 +46,7 @@ def test_near_site_sends_version_0_although_the_far_one_came_first() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("late_s", [100.0, 550.0])
 def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> None:
-    late = Island("b", STEP_S, link=THIN, joins_at_s=late_s)
+    late = SiteSpec("b", STEP_S, link=THIN, joins_at_s=late_s)
     run = start(8e9, [NEAR, late], 2000).go(late_s)
     assert run.syncer.state.interval.is_awaiting and sync_interval(run) == 204
     assert max(fragment.version for fragment in run.syncer.state.fragments) > 0
@@ -56,12 +56,12 @@ def test_site_that_is_minutes_late_trains_while_it_catches_up(late_s: float) -> 
 
 @pytest.mark.slow
 def test_rounds_shorten_when_an_expected_site_does_not_come() -> None:
-    run = start(8e9, [NEAR, Island("b", STEP_S, joins_at_s=10**4)], 2000)
+    run = start(8e9, [NEAR, SiteSpec("b", STEP_S, joins_at_s=10**4)], 2000)
     assert sync_interval(run.go(590.0)) == 204 and sync_interval(run.go(20.0)) <= 24
 
 
 def test_site_with_other_weights_waits_for_the_download() -> None:
-    other = Island("b", STEP_S, link=link(1000), joins_at_s=1.0, weights="other")
+    other = SiteSpec("b", STEP_S, link=link(1000), joins_at_s=1.0, weights="other")
     run = start(8e9, [THIN, other], 2000)
     until_saved(run)
     assert training(run) == {"a"}
@@ -70,8 +70,8 @@ def test_site_with_other_weights_waits_for_the_download() -> None:
 
 @pytest.mark.slow
 def test_helper_takes_over_from_a_dead_initialiser_before_a_site_with_other_weights() -> None:
-    other = Island("b", STEP_S, link=THIN, joins_at_s=1.0, weights="other")
-    run = start(8e9, [THIN, other, Island("c", STEP_S, link=THIN, joins_at_s=2.0)], 2000).go(50.0)
+    other = SiteSpec("b", STEP_S, link=THIN, joins_at_s=1.0, weights="other")
+    run = start(8e9, [THIN, other, SiteSpec("c", STEP_S, link=THIN, joins_at_s=2.0)], 2000).go(50.0)
     run.world.learners["a"].kill()
     until_saved(run)
     assert run.syncer.state.initialiser == "c"
@@ -80,8 +80,8 @@ def test_helper_takes_over_from_a_dead_initialiser_before_a_site_with_other_weig
 
 @pytest.mark.slow
 def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
-    other = Island("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
-    guest = Island("c", STEP_S, link=NEAR, joins_at_s=2.0, is_guest=True)
+    other = SiteSpec("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
+    guest = SiteSpec("c", STEP_S, link=NEAR, joins_at_s=2.0, is_guest=True)
     run = start(8e9, [THIN, other, guest], 2000).go(50.0)
     assert training(run) == {"a", "c"} and not run.syncer.state.helpers, "guests never send it"
     run.world.learners["a"].kill()
@@ -92,7 +92,7 @@ def test_work_on_weights_that_never_became_version_0_is_dropped() -> None:
 
 
 def test_restarted_syncer_asks_a_site_that_trains_although_another_is_back_first() -> None:
-    other = Island("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
+    other = SiteSpec("b", STEP_S, link=NEAR, joins_at_s=1.0, weights="other")
     run = start(8e9, [THIN, other], 2000).go(400.0)
     run.world.syncer.kill()
     run.world.learners["a"].cut_link()
@@ -107,6 +107,6 @@ def test_guest_does_not_inherit_the_task_of_a_helper_with_its_name() -> None:
     a, b = run.world.learners.values()
     a.kill()
     b.kill()
-    b.island = replace(b.island, is_guest=True)
+    b.spec = replace(b.spec, is_guest=True)
     b.start()
     assert not run.go(20.0).world.learners["b"].core.state.is_asked_for_initial

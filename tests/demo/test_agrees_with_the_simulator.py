@@ -25,7 +25,7 @@ from atoll.demo.trainer.model import build_model
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.up import Launch
 from atoll.launcher.wanted import Wanted
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
@@ -101,7 +101,7 @@ def simulated(run_file: DemoFile, layout: Layout) -> Story:
     link = Link(delay_s=0.0005, bulk_s=0.005)
     num, step_s = run_file.local.learners, run_file.local.min_step_s
     islands = [  # processes begin when they do, so their steps are spread over one
-        Island(f"site-{number}", step_s, 0.02, link, joins_at_s=number * step_s / num)
+        SiteSpec(f"site-{number}", step_s, 0.02, link, joins_at_s=number * step_s / num)
         for number in range(num)
     ]
     run = replace(settings.run, layout=layout.fingerprint(), fragment_sizes=numels)

@@ -18,7 +18,7 @@ from atoll.core.method.sync_interval import SyncInterval
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL
 from atoll.core.states import INITIAL, TRAINING
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
 from atoll.simulator.world import Conditions, World
@@ -38,7 +38,7 @@ class TrainingJob:
 
     params: int
     """How many are trained."""
-    islands: tuple[Island, ...]
+    sites: tuple[SiteSpec, ...]
     step_tokens: dict[str, int] = field(hash=False)
     """For each island."""
     steps: int = 0
@@ -86,7 +86,7 @@ class PlayedJob:
 
     def __init__(self, job: TrainingJob, seed: int = 0, beat_s: float = 0.0) -> None:
         self.job, self.trainers = job, Trainers(job)
-        tables = {"run": {"run": "job"}, "protocol": {"M": len(job.islands)}}
+        tables = {"run": {"run": "job"}, "protocol": {"M": len(job.sites)}}
         usual = settings_from(tables)
         protocol = usual.protocol.for_model(job.params)
         slower = max(1.0, beat_s / protocol.beat_s)
@@ -113,7 +113,7 @@ class PlayedJob:
             syncer_link=job.syncer_link,
             storing_s=job.storing_s / protocol.P,
         )
-        self.world = World(protocol, run, list(job.islands), conditions, self.trainers)
+        self.world = World(protocol, run, list(job.sites), conditions, self.trainers)
         self.start_s = 0.0
         """When version 0 was saved, and every site that wasn't too slow had begun to train."""
         self.skipped_s = 0.0
@@ -156,7 +156,7 @@ class PlayedJob:
 
         world.run_until(has_seen_enough, math.inf)
         if state.phase in (INITIAL, TRAINING):
-            tokens_s = sum(self._tokens_s(island) for island in self._counting())
+            tokens_s = sum(self._tokens_s(spec) for spec in self._counting())
             left = state.workload.length.total(world.run) - state.workload.progress
             self.skipped_s = max(0.0, left) / tokens_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
@@ -167,7 +167,7 @@ class PlayedJob:
         world, state = self.world, self.world.syncer.core.state
 
         def has_begun() -> bool:
-            phases = (world.learners[island.name].core.state.phase for island in self._counting())
+            phases = (world.learners[spec.name].core.state.phase for spec in self._counting())
             is_training = state.phase != INITIAL and all(phase == TRAINING for phase in phases)
             is_ending = state.phase not in (INITIAL, TRAINING)
             return is_training or is_ending or world.counts.events > most_events
@@ -175,17 +175,17 @@ class PlayedJob:
         world.run_until(has_begun, math.inf)
         self.start_s = world.clock.now_s
 
-    def _counting(self) -> list[Island]:
+    def _counting(self) -> list[SiteSpec]:
         too_slow = self.world.syncer.core.state.interval.too_slow
-        return [island for island in self.job.islands if island.name not in too_slow]
+        return [spec for spec in self.job.sites if spec.name not in too_slow]
 
-    def _tokens_s(self, island: Island) -> float:
-        pauses_s = sum(for_s / steps for steps, for_s in island.pauses)
-        return self.job.step_tokens[island.name] / (island.step_s + pauses_s)
+    def _tokens_s(self, spec: SiteSpec) -> float:
+        pauses_s = sum(for_s / steps for steps, for_s in spec.pauses)
+        return self.job.step_tokens[spec.name] / (spec.step_s + pauses_s)
 
     def _is_over(self) -> bool:
         """A site that is still loading isn't waited for."""
         if self.world.syncer.core.state.phase in (INITIAL, TRAINING):
             return False
-        nodes = (self.world.learners[island.name] for island in self._counting())
+        nodes = (self.world.learners[spec.name] for spec in self._counting())
         return all(node.core.state.phase == OVER or not node.step for node in nodes)

@@ -13,7 +13,7 @@ from atoll.core.ids import PseudoGradient, digest_of_weights
 from atoll.core.learner.core import LearnerCore
 from atoll.core.learner.state import JOINING, OVER, READING, TRAINING
 from atoll.core.workload.lease_reader import LeaseReader
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.wire import Lane
 from atoll.tensors.sizes import MAX_BUFFERS
 
@@ -38,12 +38,12 @@ class LearnerNode:
     `studies/chips/fleet.py` overrides some methods of the training loop.
     """
 
-    def __init__(self, world: World, island: Island):
+    def __init__(self, world: World, spec: SiteSpec):
         self.world = world
-        self.island = island
-        self.name = island.name
-        self.dice = random.Random(f"messages {world.conditions.seed} {island.name}")
-        self.step_dice = random.Random(f"steps {world.conditions.seed} {island.name}")
+        self.spec = spec
+        self.name = spec.name
+        self.dice = random.Random(f"messages {world.conditions.seed} {spec.name}")
+        self.step_dice = random.Random(f"steps {world.conditions.seed} {spec.name}")
         self.process_number = 0
         self.alive = False
         self.link_up = True
@@ -90,7 +90,7 @@ class LearnerNode:
         self.world.payload.start(self.name)
         process, plan = f"{self.name}#{self.process_number}", self.world.payload.plan(self.name)
         training = self.world.payload.training(self.name)
-        self.tell(ev.JoinAsked(process, plan, bool(self.island.weights), training))
+        self.tell(ev.JoinAsked(process, plan, bool(self.spec.weights), training))
 
     def kill(self) -> None:
         """SIGKILL: the process is gone, with everything in its memory."""
@@ -182,7 +182,7 @@ class LearnerNode:
                 self.world.send_up(self, effect.message)
             case fx.CutOrder() | fx.InstallOrder():
                 self.queued.append(effect)
-                if self.island.num_processes == 1:
+                if self.spec.num_processes == 1:
                     self._make_ready(MAX_BUFFERS)
             case fx.Withdraw():
                 self.queued = [order for order in self.queued if order.fragment != effect.fragment]
@@ -199,7 +199,7 @@ class LearnerNode:
             case fx.UploadInitial():
                 self._upload_initial(effect.fragments)
             case fx.ReadOwn():
-                coding_s = self.world.settings.P * self.island.coding_s
+                coding_s = self.world.settings.P * self.spec.coding_s
                 self._after(READ_OWN_S + coding_s, self._read_own)
             case fx.Joined():
                 self._schedule_step()
@@ -207,7 +207,7 @@ class LearnerNode:
                     self._after(0.0, self._boundary)
             case fx.Over():
                 self.over_code = effect.reason.code
-                link = self.island.link
+                link = self.spec.link
                 goodbye_s = 2 * link.delay_s + link.jitter_s
                 self._after(goodbye_s, lambda: self.disconnect("left", told=False))
             case _:
@@ -219,8 +219,8 @@ class LearnerNode:
         self._after(self._step_s(), self._loop)
 
     def _step_s(self) -> float:
-        jitter = 1 + self.island.step_jitter * (2 * self.step_dice.random() - 1)
-        return self.island.step_s * jitter
+        jitter = 1 + self.spec.step_jitter * (2 * self.step_dice.random() - 1)
+        return self.spec.step_s * jitter
 
     def _train(self) -> int:
         """Do an optimizer step. Returns the tokens that the learner claims for it."""
@@ -247,11 +247,11 @@ class LearnerNode:
         self.step += 1
         self._time_step()
         self._use_data()
-        is_alone = self.island.num_processes == 1
+        is_alone = self.spec.num_processes == 1
         must_stop = self._must_stop if is_alone else self._is_about_to_stop
         self._is_about_to_stop = self._must_stop
         self._boundary(has_stepped=True)
-        pause_s = sum(for_s for steps, for_s in self.island.pauses if self.step % steps == 0)
+        pause_s = sum(for_s for steps, for_s in self.spec.pauses if self.step % steps == 0)
         if must_stop:
             self.has_stopped = True
             self._boundary()
@@ -265,8 +265,8 @@ class LearnerNode:
     def _time_step(self) -> None:
         """Like a real loop, it only knows its step time after the second step."""
         if self.step > 1:
-            self.step_s = self.step_s or self.island.step_s
-            self.step_s += 0.2 * (self.island.step_s - self.step_s)
+            self.step_s = self.step_s or self.spec.step_s
+            self.step_s += 0.2 * (self.spec.step_s - self.step_s)
 
     def _cross_soon(self) -> None:
         def cross() -> None:
@@ -307,7 +307,7 @@ class LearnerNode:
         for fragment in cuts:
             self.world.payload.cut(self.name, fragment, self.cuts.pop(fragment).id.number)
         self.installs = {}
-        is_alone = self.island.num_processes == 1
+        is_alone = self.spec.num_processes == 1
         if is_alone or not has_stepped:
             self._agreed_tokens = self.tokens
         # Several processes say what is ready before this boundary's buffers are free again.
@@ -331,7 +331,7 @@ class LearnerNode:
 
     def _link(self) -> Link:
         """Its own link, or its part of the syncer's if that is less."""
-        own, shared = self.island.link, self.world.conditions.syncer_link
+        own, shared = self.spec.link, self.world.conditions.syncer_link
         if not (self.connection and (shared.up_bytes_s or shared.down_bytes_s)):
             return own
         connected = [node for node in self.world.learners.values() if node.connection]
@@ -348,7 +348,7 @@ class LearnerNode:
 
     def _connect(self) -> None:
         if self._reaches_the_syncer and not self.connection:
-            self._after(self.island.link.delay_s, self._connected)
+            self._after(self.spec.link.delay_s, self._connected)
         else:
             self._after(RECONNECT_S * (1 + self.dice.random()), self._again)
 
@@ -367,7 +367,7 @@ class LearnerNode:
             self._connect()
             return
         self.connection = next(self.world.connection_numbers)
-        if self.island.is_guest:
+        if self.spec.is_guest:
             self.world.syncer.tell(ev.Invited(self.name, is_guest=True))
         self.tell(ev.LinkUp())
 
@@ -399,7 +399,7 @@ class LearnerNode:
             self.world.syncer.contribute(pseudo_gradient, body, defect)
             self.tell(ev.Uploaded(pseudo_gradient.id))
 
-        self._after(self.island.coding_s + took_s, done)
+        self._after(self.spec.coding_s + took_s, done)
 
     def _fetch(self, order: fx.Fetch) -> None:
         connection = self.connection
@@ -424,7 +424,7 @@ class LearnerNode:
             if self.core.state.holdings[order.fragment].fetching <= version:
                 self.tell(ev.Fetched(order.fragment, version))
 
-        self._after(took_s + self.island.coding_s, done)
+        self._after(took_s + self.spec.coding_s, done)
 
     def _send_up(self, num_bytes: int, is_measured: bool = True) -> float:
         """Send a body and measure the link. Returns the seconds until it has arrived."""
@@ -456,7 +456,7 @@ class LearnerNode:
         self._after(min(took_s, MEASURED_AFTER_S), report)
 
     def _own_digest(self, fragment: int) -> str:
-        return f"{self.island.weights} {fragment}"
+        return f"{self.spec.weights} {fragment}"
 
     def _check_base(self, fragment: int) -> None:
         if fragment in self.own_bases:
@@ -481,7 +481,7 @@ class LearnerNode:
         size = self.sizes.news_bytes(fragment, -1, 0)
         # Islands without `weights` leave this unmeasured, so that runs whose first round begins
         # with unknown links are simulated too.
-        took_s = self._send_up(size, is_measured=bool(self.island.weights))
+        took_s = self._send_up(size, is_measured=bool(self.spec.weights))
         took_s = max(took_s, self.world.conditions.storing_s * self._num_sending_initial())
         connection = self.connection
 
@@ -491,7 +491,7 @@ class LearnerNode:
                 return
             digest = self.world.payload.initial(self.name, fragment)
             own = self._own_digest(fragment)
-            self.world.syncer.initial(fragment, own if self.island.weights else digest)
+            self.world.syncer.initial(fragment, own if self.spec.weights else digest)
             self._upload_initial(tuple(others))
 
         self._after(took_s, sent)

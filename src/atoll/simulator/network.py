@@ -39,7 +39,7 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True)
-class Island:
+class SiteSpec:
     """One learner of a simulated run: its step time, its link, and when it has loaded and joins."""
 
     name: str

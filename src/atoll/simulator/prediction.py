@@ -30,7 +30,7 @@ from atoll.core.quality import LAST_ROUND, Extent
 from atoll.core.settings import LARGEST_BUDGET, ProtocolSettings, SettingsError
 from atoll.simulator import costs
 from atoll.simulator.jobs import PlayedJob, TrainingJob
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.syncer.merger.pool import num_processes
 from atoll.syncer.settings import ServiceSettings, from_table, settings_from
 from atoll.tensors import Layout, TensorSpec
@@ -598,7 +598,7 @@ def job_of(setup: Setup) -> TrainingJob:
     up_mbit_s = syncer.up_mbit_s * (len(setup.sites) if setup.bucket else 1)
     return TrainingJob(
         setup.params,
-        tuple(_island_of(site, run) for site in setup.sites),
+        tuple(_spec_of(site, run) for site in setup.sites),
         {site.name: site.step_tokens for site in setup.sites},
         steps=setup.steps,
         tokens=0 if setup.steps else min(setup.all_tokens, LARGEST_BUDGET),
@@ -612,14 +612,14 @@ def job_of(setup: Setup) -> TrainingJob:
     )
 
 
-def _island_of(site: PredictedSite, run: Prediction) -> Island:
+def _spec_of(site: PredictedSite, run: Prediction) -> SiteSpec:
     link = Link(
         delay_s=run.round_trip_s(site) / 2,
         up_bytes_s=site.up_mbit_s * MEGABIT_BYTES,
         down_bytes_s=site.down_mbit_s * MEGABIT_BYTES,
     )
     both_ways_s = run.coding_s(site) + costs.FIRST_PROCESS_S * run.setup.params
-    return Island(
+    return SiteSpec(
         site.name,
         site.step_s,
         link=link,

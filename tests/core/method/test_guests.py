@@ -17,11 +17,11 @@ from atoll.core import events as ev
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.syncer.causes import causes_of
 from atoll.simulator import learner_node
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import World
 
 LINK = Link(bulk_s=0.2)
-X = Island("x", link=LINK, joins_at_s=20.0, is_guest=True)
+X = SiteSpec("x", link=LINK, joins_at_s=20.0, is_guest=True)
 FAST = replace(X, step_s=0.05, link=Link(delay_s=0.001))
 
 
@@ -31,9 +31,9 @@ class Run:
     """
 
     def __init__(
-        self, x: Island, others: str = "abc", copies: int = 0, share: float = 0.2, **run: Any
+        self, x: SiteSpec, others: str = "abc", copies: int = 0, share: float = 0.2, **run: Any
     ):
-        islands = [Island(name, link=LINK) for name in others]
+        islands = [SiteSpec(name, link=LINK) for name in others]
         islands += [replace(x, name=f"x{number}") for number in range(copies)]
         settings = ProtocolSettings(M=len(islands) + 1, P=4, guest_share=share)
         self.world = World(settings, RunSettings("run", "layout", 10**12, **run), [*islands, x])
@@ -58,7 +58,7 @@ class Run:
 
 
 def claims_speed(run: Run) -> None:
-    run.x.island = replace(FAST, is_guest=run.x.island.is_guest)
+    run.x.spec = replace(FAST, is_guest=run.x.spec.is_guest)
 
 
 def claims_tokens(run: Run) -> None:
@@ -126,10 +126,10 @@ def test_guests_cannot_delay_hurry_or_scale_down_the_trusted_learners(link: Link
 @pytest.mark.slow
 @pytest.mark.parametrize(("K", "num_versions"), [(2, 10), (3, 0)])
 def test_guests_do_not_count_towards_the_quorum(K: int, num_versions: int) -> None:
-    slow = Island("b", step_s=4.0, link=LINK)
+    slow = SiteSpec("b", step_s=4.0, link=LINK)
     guests = [replace(X, name=name, joins_at_s=0.0) for name in "xy"]
     settings = ProtocolSettings(M=4, P=4, H=8, first_H=8, K=K)
-    islands = [Island("a", link=LINK), slow, *guests]
+    islands = [SiteSpec("a", link=LINK), slow, *guests]
     world = World(settings, RunSettings("run", "layout", 10**12), islands)
     world.run_for(10 * settings.H * slow.step_s)
     assert max(world.checks.versions.values()) == pytest.approx(num_versions, rel=0.1)
@@ -218,7 +218,7 @@ def test_guest_cannot_use_up_the_shared_data(is_guest: bool) -> None:
 @pytest.mark.slow
 def test_guest_with_tiny_steps_does_not_lock_out_later_guests() -> None:
     run = Run(replace(X, joins_at_s=100.0), "ab")
-    run.world.learners["b"].island = Island("b", link=LINK, is_guest=True)
+    run.world.learners["b"].spec = SiteSpec("b", link=LINK, is_guest=True)
     run.world.learners["a"].boast = run.x.boast = 100
     run.world.run_for(300.0)
     assert run.influence["x"] > 5

@@ -65,7 +65,7 @@ def test_site_whose_link_never_suffices_is_given_up(thin: str, good_s: float) ->
     run.until(lambda: run.syncer.state.phase == TRAINING)
     run.go(good_s)
     for name in thin:
-        run[name].island = replace(run[name].island, link=THIN)
+        run[name].spec = replace(run[name].spec, link=THIN)
     if thin == "ab":
         assert_suspended_after(run, 30 * MINUTE_S, 2 * HOUR_S)
         return
@@ -80,7 +80,7 @@ def test_short_run_does_not_wait_for_ever_for_the_last_work_over_such_links() ->
     )
     run.go(5 * MINUTE_S)
     for name in "ab":
-        run[name].island = replace(run[name].island, link=THIN)
+        run[name].spec = replace(run[name].spec, link=THIN)
     run.until(lambda: run.syncer.state.phase in (ENDED, SUSPENDED), 2 * HOUR_S)
 
 

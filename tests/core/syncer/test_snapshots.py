@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from atoll.core.learner.core import LearnerCore
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import Conditions, World
 
 PROTOCOL = ProtocolSettings(M=3, P=4, H=4, beat_s=1.0, silence_s=4.0)
@@ -31,7 +31,7 @@ Event = tuple[float, object]
 def streams(seed: int) -> dict[str, list[Event]]:
     """The events of the syncer and of two learners in a whole run."""
     link = Link(0.05, jitter_s=0.1, loss=0.05, duplicate=0.05, reorder=0.1, bulk_s=0.6)
-    islands = [Island(name, 0.5, 0.2, link) for name in ("a", "b", "c")]
+    islands = [SiteSpec(name, 0.5, 0.2, link) for name in ("a", "b", "c")]
     world = World(PROTOCOL, RUN, islands, Conditions(seed=seed, merge_s=0.2))
     kept: dict[str, list[Event]] = {party: [] for party in PARTIES}
 

@@ -78,7 +78,7 @@ class Scripts(Payload):
         node, (slicer, batches) = self.run[learner], self._readers[learner]
         rows = next(batches)
         slicer.stepped()
-        node.island = replace(node.island, step_s=self.whole_s[learner] * len(rows) / 32)
+        node.spec = replace(node.spec, step_s=self.whole_s[learner] * len(rows) / 32)
         self.trained.update(rows)
         if node.step + 1 == NUM_STEPS:
             self.run.world.clock.after(0.0, node.finish)
@@ -124,7 +124,7 @@ def test_pauses_between_epochs_leave_equal_sites_their_slices(delay_s: float) ->
         def step(self, learner: str) -> int:
             rows, node = super().step(learner), self.run[learner]
             pause_s = 3.0 * (node.step % 15 == 14) + delay_s * (learner == "b" and not node.step)
-            node.island = replace(node.island, step_s=node.island.step_s + pause_s)
+            node.spec = replace(node.spec, step_s=node.spec.step_s + pause_s)
             sizes.add(self.rows_of(learner))
             return rows
 

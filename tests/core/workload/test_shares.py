@@ -105,7 +105,7 @@ def test_at_equal_speeds_shares_give_the_plain_mean() -> None:
 @pytest.mark.slow
 def test_site_that_misses_rounds_keeps_its_share() -> None:
     run, loops = started(1, 1, **NON_IID)
-    run["b"].island = replace(run["b"].island, link=replace(run["b"].island.link, bulk_s=7.0))
+    run["b"].spec = replace(run["b"].spec, link=replace(run["b"].spec.link, bulk_s=7.0))
     run.go(600)
     assert run.share_of_rounds("b") < 0.7
     assert loops.moved["a"] == pytest.approx(loops.moved["b"], rel=0.1)
@@ -134,7 +134,7 @@ def test_sites_with_the_same_data_have_one_share_and_stand_in_for_each_other() -
 @pytest.mark.slow
 def test_guest_has_no_share_whatever_it_claims() -> None:
     run, loops = started(1, 2, 0.5, **NON_IID)
-    run["c"].island, run["c"].boast = replace(run["c"].island, is_guest=True), 50
+    run["c"].spec, run["c"].boast = replace(run["c"].spec, is_guest=True), 50
     loops.plans["c"] = reading("all", 10**12)
     orders: list[Any] = []
     run.world.recorders.append(lambda *each: orders.extend(each[-1]))

@@ -18,7 +18,7 @@ from atoll.core.settings import (
     SettingsError,
     refuse_unknown,
 )
-from atoll.simulator.network import Island
+from atoll.simulator.network import SiteSpec
 from atoll.simulator.training.merger import MergeFunction, OuterFunction
 from atoll.simulator.training.site import MEGABIT_BYTES, Failure, SimulatedSite
 from atoll.simulator.training.task import Curve, Task, progress_bar
@@ -193,8 +193,8 @@ def _settings(
 def _world_of(
     tensors: RunTensors, sites: Mapping[str, SimulatedSite], run: SyncerSettings, seed: int
 ) -> World:
-    islands = [
-        Island(
+    specs = [
+        SiteSpec(
             name,
             tensors.step_s(name, tensors.script.batch_size(site)),
             link=site.link,
@@ -207,13 +207,13 @@ def _world_of(
     # Every site has the first model already, so version 0 travels in the cheapest codec.
     bodies = body_sizes(sizes, run.uplink, run.merge.downlink_codec, "int4")
     terms = replace(run.run, fragment_sizes=sizes)
-    if any(island.link.up_bytes_s or island.link.down_bytes_s for island in islands):
+    if any(spec.link.up_bytes_s or spec.link.down_bytes_s for spec in specs):
         codings = coding_sizes(lambda codec: encoded_bytes(codec, sum(sizes)))
         has_int4 = run.uplink == run.merge.downlink_codec == "int4"
         terms = replace(terms, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
         terms = replace(terms, coding_sizes=codings if has_int4 else {})
     conditions = Conditions(seed, MERGE_S, bodies, check=False, is_new_model=tensors.merging.is_new)
-    return World(run.protocol, terms, islands, conditions, tensors)
+    return World(run.protocol, terms, specs, conditions, tensors)
 
 
 def _schedule_failures(
@@ -281,7 +281,7 @@ def _is_stuck(world: World, merged_s: float) -> bool:
     idle_s = world.clock.now_s - merged_s
     if idle_s < STUCK_S:  # this is asked after every event
         return False
-    step_s = max(node.island.step_s for node in world.learners.values())
+    step_s = max(node.spec.step_s for node in world.learners.values())
     round_steps = max(world.settings.H, world.syncer.core.state.needed_steps)
     return idle_s > STUCK_S + 2 * step_s * round_steps
 

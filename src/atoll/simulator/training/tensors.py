@@ -157,7 +157,7 @@ class RunTensors(Payload):
         rows = self.script.rows(learner, process.loop, self._sites[learner])
         progress = (node.step + 0.5) / own_steps if own_steps else process.progress
         process.figures = process.loop.step(rows, progress)
-        node.island = replace(node.island, step_s=self.step_s(learner, len(rows)))
+        node.spec = replace(node.spec, step_s=self.step_s(learner, len(rows)))
         if own_steps:
             process.figures[RATE] = rate_of(process.loop.optimizers[0])
         if node.step + 1 == own_steps:

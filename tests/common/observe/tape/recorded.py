@@ -9,7 +9,7 @@ from atoll.common.observe.tape.format import Header
 from atoll.common.observe.tape.record import TapeWriter
 from atoll.core import effects as fx
 from atoll.core.settings import ProtocolSettings, RunSettings
-from atoll.simulator.network import Island, Link
+from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.world import Conditions, Core, World
 
 
@@ -70,7 +70,7 @@ def make_world(seed: int, num_learners: int = 4, **chosen: Any) -> World:
     run = RunSettings("run", "layout", 10**9, dataset_items=10_000, lease_items=50)
     link = Link(delay_s=0.05, jitter_s=0.02, loss=0.02, duplicate=0.02, reorder=0.05)
     islands = [
-        Island(f"l{index}", 1.0 + 0.15 * index, link=link, joins_at_s=0.1 * index)
+        SiteSpec(f"l{index}", 1.0 + 0.15 * index, link=link, joins_at_s=0.1 * index)
         for index in range(num_learners)
     ]
     return World(settings, run, islands, Conditions(seed=seed))
