@@ -74,7 +74,7 @@ def test_cost_and_hours_survive_without_the_history_and_the_status(
         client.download(0)
         until(lambda: service.bill.cost, "the bill for the download")
         before = client.http.status()
-        until(lambda: service.driver.context.log.place.entry > before["entry"] + 1, "the log")
+        until(lambda: service.driver.context.log.last_entry.entry > before["entry"] + 1, "the log")
         shutil.copytree(root, tmp_path / "killed", ignore=shutil.ignore_patterns(".new"))
         client.close()
     root = root if ending == "a stop" else tmp_path / "killed"

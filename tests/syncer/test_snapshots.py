@@ -35,7 +35,7 @@ from atoll.simulator.blobs import MemoryBlobs
 from atoll.syncer.driver import SyncerDriver
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.snapshots import GIVEN_UP
+from atoll.syncer.snapshots import SNAPSHOT_DELETED
 from atoll.tensors import Layout, TensorSpec
 from atoll.tensors.flat import gather
 from cli.served import command
@@ -294,7 +294,9 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
         permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.mark]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes
-        assert GIVEN_UP.format(before[0].mark) in site.merger.client.http.status()["warnings"]
+        assert (
+            SNAPSHOT_DELETED.format(before[0].mark) in site.merger.client.http.status()["warnings"]
+        )
     site.check(site.blobs)
 
 

@@ -40,12 +40,12 @@ def test_standby_waits_until_the_owner_is_silent(tmp_path: Path) -> None:
     for _ in range(5):
         owner.append([])
         turn = watch.poll()
-        assert (turn.do, turn.entry) == (WAIT, owner.number) and "active syncer" in turn.why
+        assert (turn.action, turn.entry) == (WAIT, owner.number) and "active syncer" in turn.why
         clock.now_s += 4.9
-    assert watch.poll().do == WAIT
+    assert watch.poll().action == WAIT
     clock.now_s += 5.0
     turn = watch.poll()
-    assert turn.do == TRY and "has been silent for 10 s" in turn.why
+    assert turn.action == TRY and "has been silent for 10 s" in turn.why
 
 
 def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> None:
@@ -58,10 +58,10 @@ def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> 
     blobs.delete([entry_name(2)])
     owner.append([])
     clock.now_s += 3600.0
-    assert watch.poll().do == WAIT, "the owner may be alive"
+    assert watch.poll().action == WAIT, "the owner may be alive"
     clock.now_s += 5.0
     turn = watch.poll()
-    assert (turn.do, turn.entry) == (TRY, owner.number)
+    assert (turn.action, turn.entry) == (TRY, owner.number)
 
 
 def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:
@@ -71,11 +71,11 @@ def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:
     clock.now_s += 60.0
     blobs = blobs_of(tmp_path, RUN)
     take_over(blobs, read_run(blobs))
-    assert watch.poll().do == WAIT
+    assert watch.poll().action == WAIT
     with pytest.raises(Fenced, match="epoch 2"):
         old.append([])
     clock.now_s += 5.0
-    assert watch.poll().do == TRY
+    assert watch.poll().action == TRY
 
 
 @pytest.mark.parametrize(("has_ended", "do"), [(False, TRY), (True, OVER)])
@@ -84,7 +84,7 @@ def test_stopped_owner_tells_whether_the_run_is_over(
 ) -> None:
     owned(tmp_path).append([Stopped(has_ended)])
     turn = watched(tmp_path)[0].poll()
-    assert turn.do == do and "has stopped" in turn.why
+    assert turn.action == do and "has stopped" in turn.why
 
 
 def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
@@ -94,13 +94,13 @@ def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
     watch, clock = watched(tmp_path)
     watch.poll()
     clock.now_s += 60.0
-    assert watch.poll().do == WAIT
+    assert watch.poll().action == WAIT
     clock.now_s += 600.0
-    assert watch.poll().do == TRY, "the rollback must have been killed"
+    assert watch.poll().action == TRY, "the rollback must have been killed"
 
 
 def test_standby_waits_for_a_missing_run(tmp_path: Path) -> None:
-    assert watched(tmp_path)[0].poll().do == WAIT
+    assert watched(tmp_path)[0].poll().action == WAIT
 
 
 TOO_LONG = "x" * 300
@@ -122,14 +122,14 @@ def out_of_sight(run: Path) -> Iterator[None]:
 def test_unreadable_disk_does_not_count_as_silence(tmp_path: Path) -> None:
     owned(tmp_path)
     watch, clock = watched(tmp_path)
-    assert watch.poll().do == WAIT
+    assert watch.poll().action == WAIT
     clock.now_s += 60.0
     with out_of_sight(tmp_path / RUN):
         turn = watch.poll()
-    assert turn.do == WAIT and "can't read the run's log" in turn.why
-    assert watch.poll().do == WAIT, "nobody could see whether it wrote"
+    assert turn.action == WAIT and "can't read the run's log" in turn.why
+    assert watch.poll().action == WAIT, "nobody could see whether it wrote"
     clock.now_s += 5.0
-    assert watch.poll().do == TRY
+    assert watch.poll().action == TRY
 
 
 def test_standby_does_not_take_over_a_run_that_continued(tmp_path: Path) -> None:

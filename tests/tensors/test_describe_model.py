@@ -111,7 +111,7 @@ LOADS = [(torch.float32,), *((half,) for half in HALVES), *((half, torch.float) 
 def test_same_checkpoint_in_another_dtype_is_the_same_model(stored: torch.dtype) -> None:
     layouts = [layout_of_base(checkpoint(stored), *dtypes) for dtypes in LOADS]
     for mine, run in product(layouts, repeat=2):
-        assert mine.beside(run) == run
+        assert mine.comparable_to(run) == run
 
 
 @pytest.mark.parametrize("stored", [torch.float32, *HALVES])
@@ -120,21 +120,21 @@ def test_lightly_tuned_checkpoint_is_another_model_in_any_dtype(stored: torch.dt
     tuned = (checkpoint(stored) + change).to(stored)
     for own, others in product(LOADS, repeat=2):
         mine, run = layout_of_base(tuned, *own), layout_of_base(checkpoint(stored), *others)
-        assert "frozen tensor base differs" in first_difference(mine.beside(run), run)
+        assert "frozen tensor base differs" in first_difference(mine.comparable_to(run), run)
 
 
 def test_one_changed_value_is_noticed_at_the_same_precision() -> None:
     changed = checkpoint(torch.bfloat16)
     changed[5, 5] *= 2
     run = layout_of_base(checkpoint(torch.bfloat16))
-    assert layout_of_base(changed, torch.float32).beside(run) != run
+    assert layout_of_base(changed, torch.float32).comparable_to(run) != run
 
 
 def test_added_tokens_are_noticed_at_another_precision() -> None:
     changed = checkpoint(torch.bfloat16)
     changed[-1] += 0.01
     run = layout_of_base(checkpoint(torch.bfloat16))
-    assert layout_of_base(changed, torch.float16).beside(run) != run
+    assert layout_of_base(changed, torch.float16).comparable_to(run) != run
 
 
 def test_run_of_0_5_is_joined_by_its_hashes_and_garbled_digests_match_nothing() -> None:
@@ -142,7 +142,7 @@ def test_run_of_0_5_is_joined_by_its_hashes_and_garbled_digests_match_nothing() 
     sha256 = mine.frozen_digests["base"].partition(":")[0]
     for digest, is_same in (sha256, True), ("a:b:c", False), ("a:b:é", False), ("::", False):
         run = replace(mine, frozen_digests={"base": digest})
-        assert (mine.beside(run) == run) == is_same
+        assert (mine.comparable_to(run) == run) == is_same
 
 
 def test_local_dtype_does_not_change_the_fingerprint() -> None:
@@ -287,11 +287,11 @@ def test_quantized_frozen_tensors_are_only_compared_by_name() -> None:
     packed.block.weight = nn.Parameter(torch.ones(32, 1, dtype=torch.uint8), requires_grad=False)
     run, mine = Layout.from_module(whole, 1), Layout.from_module(packed, 1)
     assert first_difference(mine, run) is not None
-    assert mine.beside(run) == run and run.beside(mine) == mine
+    assert mine.comparable_to(run) == run and run.comparable_to(mine) == mine
     with torch.no_grad():
         other.norm.weight.add_(1)
     for theirs in (run, mine):
-        difference = first_difference(Layout.from_module(other, 1).beside(theirs), theirs)
+        difference = first_difference(Layout.from_module(other, 1).comparable_to(theirs), theirs)
         assert difference is not None and "frozen tensor norm.weight" in difference
 
 

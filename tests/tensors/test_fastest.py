@@ -48,9 +48,9 @@ def test_much_work_brings_the_fused_kernels(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(sys, "path", [*sys.path, Path("scripts do this, and Python ignores it")])
     use = FastestKernels()
     use.expect(LARGE)
-    assert use._chosen(0) is kernels
+    assert use._kernels_for(0) is kernels
     use.settle()
-    assert use._chosen(0) is sys.modules["atoll.tensors.fused"] and adds_correctly(use)
+    assert use._kernels_for(0) is sys.modules["atoll.tensors.fused"] and adds_correctly(use)
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ class FirstContact:
         A layout that doesn't match is sent anyway, so that the syncer can report the mismatch too.
         """
         theirs = self.layout()
-        if theirs is None or theirs.fingerprint() != mine.beside(theirs).fingerprint():
+        if theirs is None or theirs.fingerprint() != mine.comparable_to(theirs).fingerprint():
             try:
                 self._ask("PUT", LAYOUT, json.dumps(mine.to_dict()).encode())
             except RefusedError as refused:
@@ -91,7 +91,7 @@ class FirstContact:
                     raise
             # Another site may have been just ahead of us, with its base model in another dtype.
             theirs = theirs or self.layout() or mine
-        difference = first_difference(mine.beside(theirs), theirs)
+        difference = first_difference(mine.comparable_to(theirs), theirs)
         if difference:
             raise LinkError(
                 f"this model doesn't match the run: {difference}. Use the model that the run "

@@ -31,7 +31,7 @@ class Bill:
         self._service = driver.context.settings.service
         self.has_earlier_run = bool(earlier.at)
         self.per_hour = self._service.price_per_hour
-        self._so_far = 0.0
+        self._base_cost = 0.0
         """Everything but the traffic of this process."""
         self._at_s = time.monotonic()
         self._last = last = max(last, earlier, key=lambda account: account.at)
@@ -42,7 +42,7 @@ class Bill:
             usage = Usage(earlier.at, earlier.cost, earlier.price_per_hour, earlier.training_since)
         if usage is not None:
             down_s = max(0.0, time.time() - usage.at)
-            self._so_far = usage.cost + usage.price_per_hour * down_s / HOUR_S
+            self._base_cost = usage.cost + usage.price_per_hour * down_s / HOUR_S
             self.per_hour = usage.price_per_hour
             self._context.log.usage = usage
             if not usage.price_per_hour:  # the run had ended
@@ -59,14 +59,14 @@ class Bill:
         num_bytes = self._context.counts.bytes_out
         if self._context.in_bucket:  # the syncer's downloads cost money too
             num_bytes += self._context.counts.bytes_in
-        return self._so_far + self._service.price_per_gb * num_bytes / 1e9
+        return self._base_cost + self._service.price_per_gb * num_bytes / 1e9
 
     def charge(self) -> None:
         """Charge the time since the last call, and note who costs money from now on. The log's
         next entries record the result.
         """
         now_s, driver, service = time.monotonic(), self._driver, self._service
-        self._so_far += self.per_hour * (now_s - self._at_s) / HOUR_S
+        self._base_cost += self.per_hour * (now_s - self._at_s) / HOUR_S
         for name, price in self._site_prices.items():
             cost = price * (now_s - self._at_s) / HOUR_S
             self._site_costs[name] = self._site_costs.get(name, 0.0) + cost

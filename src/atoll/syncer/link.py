@@ -40,13 +40,13 @@ class Link(ABC):
 class LinkBook(dict[tuple[str, str], Link]):
     """The control connections, keyed by learner and process."""
 
-    def greet(self, link: Link, said: Standing, members: Callable[[], list[str]]) -> None:
+    def greet(self, link: Link, standing: Standing, members: Callable[[], list[str]]) -> None:
         """Register a link when its first message arrives. Raises Refusal if its invite is full, or
         if a later message comes from another learner or process.
         """
-        who = (said.learner, said.process)
+        who = (standing.learner, standing.process)
         if not link.learner:
-            self._check_capacity(link.pass_, said.learner, members())
+            self._check_capacity(link.pass_, standing.learner, members())
             link.learner, link.process = who
             if who in self:
                 self[who].close(GOING_AWAY, "the same process opened a newer connection")

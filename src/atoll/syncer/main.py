@@ -44,7 +44,7 @@ from atoll.syncer.standby import OVER, POLL_S, TRY, WAIT, OwnerWatch, Turn
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
-MAX_LOSSES = 5
+MAX_MERGER_LOSSES = 5
 LAST_EVALUATION_S = 600.0
 """How long to wait after the run for the sites' losses on the final model."""
 
@@ -67,7 +67,7 @@ class SyncerProcess:
     """How long to continue after the run has ended and all learners have left."""
     _stopping: threading.Event = field(default_factory=threading.Event)
     _service: SyncerService | None = None
-    _said: str = ""
+    _last_announced: str = ""
 
     def run(self) -> int:
         """Run a syncer until it is told to stop. Raises errors that the user has to fix."""
@@ -116,31 +116,31 @@ class SyncerProcess:
 
     def serve_when_possible(self) -> int:
         """Serve the run. If the disk is full, wait until there is space."""
-        has_said = False
+        has_logged = False
         while True:
             try:
                 return self.serve(self.options)
             except DiskFull as error:
                 if self.options.new:
                     raise  # no learner depends on this run yet, so report the error instead
-                if not has_said:
+                if not has_logged:
                     log.error("%s", error)
-                has_said = True
+                has_logged = True
             if self._stopping.wait(POLL_S):
                 return STOPPED
 
     def serve(self, options: SyncerOptions) -> int:
         """Run the service until it ends, and return the exit code. Raises if it can't start."""
-        service, num_losses = self._serve_once(options), 0
+        service, num_lost = self._serve_once(options), 0
         while isinstance(service.error, MergerLost):
             if self._stopping.is_set():
                 return STOPPED
-            num_losses = 0 if service.counts.merges else num_losses + 1
-            if num_losses >= MAX_LOSSES:
+            num_lost = 0 if service.counts.merges else num_lost + 1
+            if num_lost >= MAX_MERGER_LOSSES:
                 log.error("mergers keep dying before their first merge: see the errors above")
                 return FAILED
             log.warning("starting again with new mergers; nothing is lost")
-            last = service.driver.context.log.place.entry  # unless a standby has taken over
+            last = service.driver.context.log.last_entry.entry  # unless a standby has taken over
             service = self._serve_once(replace(self.options, after_entry=last))
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
@@ -163,7 +163,7 @@ class SyncerProcess:
         # Any later service continues this run, at the same address.
         self.options = replace(self.options, new=False)
         self.settings = self.settings.with_table("service", port=port)
-        self._say_ready(service)
+        self._announce_ready(service)
         site.tell("joined")
         self._wait_for_end(service)
         service.stop()
@@ -197,8 +197,8 @@ class SyncerProcess:
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
         watch = OwnerWatch(blobs_of(self.options.root, self.settings.run.run))
-        while (turn := watch.poll()).do != TRY:
-            if turn.do == OVER or self._stopping.wait(POLL_S):
+        while (turn := watch.poll()).action != TRY:
+            if turn.action == OVER or self._stopping.wait(POLL_S):
                 return STOPPED
         return self.serve(replace(self.options, after_entry=turn.entry))
 
@@ -211,10 +211,10 @@ class SyncerProcess:
         watch = OwnerWatch(blobs, self.takeover_after_s)
         while not self._stopping.is_set():
             turn = watch.poll()
-            self._say(turn)
-            if turn.do == OVER:
+            self._announce_standby(turn)
+            if turn.action == OVER:
                 return STOPPED
-            if turn.do == TRY:
+            if turn.action == TRY:
                 code = self._take_over(turn)
                 if code != FENCED:
                     return code
@@ -245,20 +245,20 @@ class SyncerProcess:
             )
             raise SyncerError(f"{error}. {text}") from error
 
-    def _say(self, turn: Turn) -> None:
+    def _announce_standby(self, turn: Turn) -> None:
         """Print what this standby is doing, if that has changed."""
-        if turn.why == self._said:
+        if turn.why == self._last_announced:
             return
-        self._said = turn.why
+        self._last_announced = turn.why
         if self.speaks_json:
-            event = {WAIT: "standby", TRY: "takeover", OVER: "ended"}[turn.do]
+            event = {WAIT: "standby", TRY: "takeover", OVER: "ended"}[turn.action]
             line = {"event": event, "run": self.settings.run.run, "why": turn.why}
             print(json.dumps({**line, "after_entry": turn.entry, "pid": os.getpid()}), flush=True)
             return
-        what = {WAIT: "on standby", TRY: "taking over", OVER: "stopping"}[turn.do]
+        what = {WAIT: "on standby", TRY: "taking over", OVER: "stopping"}[turn.action]
         print(f"{what}: {turn.why}", file=sys.stderr)
 
-    def _say_ready(self, service: SyncerService) -> None:
+    def _announce_ready(self, service: SyncerService) -> None:
         address = service.address
         if not self.speaks_json:
             where = f"is being served at {address}"

@@ -35,16 +35,16 @@ class SavedFiles:
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
         self._lock = threading.RLock()
-        self._kept = EncodedFiles(b"", None)
+        self._cached = EncodedFiles(b"", None)
 
     def read(self) -> EncodedFiles:
         """The saved files."""
         with self._lock:
-            if self._kept.conventions is None:
+            if self._cached.conventions is None:
                 files = load_model_files(self._blobs)
                 conventions = files.conventions if files.texts else None
-                self._kept = EncodedFiles(msgspec.json.encode(files), conventions)
-            return self._kept
+                self._cached = EncodedFiles(msgspec.json.encode(files), conventions)
+            return self._cached
 
     def save(self, body: bytes) -> bool:
         """Save the files, unless the run already has some. Returns whether they were saved.

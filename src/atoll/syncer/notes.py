@@ -44,13 +44,13 @@ class Notes:
 
     def decided(self, reason: Reason) -> None:
         """Log a decision, unless it repeats the last one."""
-        if self._is_news(("", ""), reason):
+        if self._is_new(("", ""), reason):
             self._log(logging.INFO, reason.code, str(reason))
 
     def refused(self, learner: str, reason: Reason) -> None:
         """Count a refusal, and log it unless it repeats that learner's last one with this code."""
         self._count_refusal(reason.code)
-        if self._is_news((learner, reason.code), reason):
+        if self._is_new((learner, reason.code), reason):
             level = logging.WARNING if learner in self.blamed() else logging.INFO
             self._log(level, reason.code, f"refused {learner}: {reason}")
 
@@ -69,7 +69,7 @@ class Notes:
         since_s = time.monotonic() - BLAMED_S
         return {name: reason for name, (at_s, reason) in self._blamed.items() if at_s > since_s}
 
-    def _is_news(self, key: tuple[str, str], reason: Reason) -> bool:
+    def _is_new(self, key: tuple[str, str], reason: Reason) -> bool:
         if self._last_sentences.get(key) == reason.sentence:
             return False
         if len(self._last_sentences) > MAX_REMEMBERED:

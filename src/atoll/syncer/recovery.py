@@ -72,7 +72,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     for name, value in given.numbers().items():
         before = recovered.numbers.get(name)
         if name == "merge" and before:
-            before = _in_todays_terms(before, value)
+            before = _comparable_merge_settings(before, value)
         if before != value:
             raise SyncerError(
                 f"{name} = {value}, but this run started with {before}: "
@@ -99,7 +99,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     return run
 
 
-def _in_todays_terms(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+def _comparable_merge_settings(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
     """A run's first merge settings, without what an upgrade changes: keys that are gone, and the
     defaults of [outer]. The run has stored the outer step that it got.
     """

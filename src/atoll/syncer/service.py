@@ -71,7 +71,7 @@ GOODBYE_S = 2.0
 SWEEP_S = 1.0
 LOG_AGAIN_S = 600.0
 """A problem that comes and goes is logged at most this often."""
-LASTS_S = 10.0
+MIN_PROBLEM_S = 10.0
 """Problems that clear up sooner than this are shown on the page, but not logged."""
 
 
@@ -191,7 +191,7 @@ class SyncerService:
     def _open_run(self) -> None:
         """Take over the run, start the threads, and restore the run's state from its log."""
         options = self.options
-        blobs, recovered, writer = self._own_run()
+        blobs, recovered, writer = self._acquire_run()
         control, workers = ControlThread(self._fail), Workers(self._fail)
         context = Context(
             settings=self.settings,
@@ -266,7 +266,7 @@ class SyncerService:
         if self._mergers is not None:
             self._mergers.close()
 
-    def _own_run(self) -> tuple[Blobs, Recovered | None, Writer]:
+    def _acquire_run(self) -> tuple[Blobs, Recovered | None, Writer]:
         """Start the run or take it over. A former owner notices when it next writes to the log."""
         options, run = self.options, self.settings.run.run
         blobs = blobs_of(options.root, run, options.disk)
@@ -302,7 +302,7 @@ class SyncerService:
         handlers = Handlers(self._reception, self._board, self.history, self.options.secret)
         commands = [*handlers.commands(root), *self._transfers.commands(root)]
         app.add_routes([*handlers.routes(), *map(route, commands)])
-        app.router.add_route("*", "/{anything:.*}", _nothing_here)
+        app.router.add_route("*", "/{anything:.*}", _not_found)
         self._runner = web.AppRunner(app, handle_signals=False, shutdown_timeout=GOODBYE_S)
         await self._runner.setup()
         assert self._runner.server is not None, "a runner that is set up has a server"
@@ -318,7 +318,7 @@ class SyncerService:
         self._connections.open(listener, tls, handler, self._hand_over)
         # A run can go on without its page, but not without its limits.
         self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
-        self._sweeping = start_task(self._sweep(), on_crash=log_crash)
+        self._recording = start_task(self._record_status(), on_crash=log_crash)
         if self.options.letters:
             self._mailbox = SyncerMailbox(
                 self._reception, self.options.secret, commands, self._fail
@@ -341,7 +341,7 @@ class SyncerService:
             for place in driver.uploads.forget_idle(time.monotonic() - idle_s):
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
-    async def _sweep(self) -> None:
+    async def _record_status(self) -> None:
         """Every second: add the status to the page's history, and log changes of health."""
         context = self.driver.context
         while True:
@@ -361,7 +361,7 @@ class SyncerService:
         is_wrong = state in (DEGRADED, STOPPED)
         text = f"{state}: {why}".replace("\n", "\n  ") if is_wrong else ""
         kind = re.sub(r"\d+", "", text)  # the same problem, even if its numbers change
-        if kind == self._last_problem or (is_wrong and health["for_s"] < LASTS_S):
+        if kind == self._last_problem or (is_wrong and health["for_s"] < MIN_PROBLEM_S):
             return
         self._last_problem = kind
         if self._health_throttle.allows(kind):  # a bad link may come and go
@@ -388,8 +388,8 @@ class SyncerService:
 
     async def _stop_serving(self, runner: web.AppRunner, snapshot: bool) -> None:
         self._enforcing.cancel()
-        self._sweeping.cancel()
-        await asyncio.wait([self._enforcing, self._sweeping])
+        self._recording.cancel()
+        await asyncio.wait([self._enforcing, self._recording])
         await self._connections.close()
         if self._mailbox is not None:
             await self._mailbox.close()
@@ -415,5 +415,5 @@ def _connect_to_ray(address: str, is_shared: bool) -> None:
         raise SyncerError(str(error)) from error
 
 
-async def _nothing_here(_: web.Request) -> web.StreamResponse:
+async def _not_found(_: web.Request) -> web.StreamResponse:
     raise web.HTTPNotFound

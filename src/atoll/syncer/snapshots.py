@@ -54,22 +54,22 @@ log = logging.getLogger("atoll.syncer")
 MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
-LEAST_COPIES = 5
+MIN_COPIES = 5
 """What a long run needs on a crowded disk, in full copies: two kept, a new one, and increments."""
 BUCKET_S = 30.0
 """In a bucket, nobody adds up increments for a late learner. So a snapshot is due after
 `KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
-GIVEN_UP = (
+SNAPSHOT_DELETED = (
     "the snapshot at {} of the budget was deleted: snapshots for rollbacks may only take a quarter "
     "of the free disk"
 )
-CROWDED = (
+LOW_DISK_SPACE = (
     "a long run needs at least {} in {}, and {} are free there. If a trainer saves its checkpoints "
     "on that disk, free some space, or put the run on another disk"
 )
 
 
-class _Taken(Struct, frozen=True):
+class _Capture(Struct, frozen=True):
     """The run as of one entry."""
 
     snapshot: Snapshot
@@ -97,7 +97,7 @@ class Snapshots:
         self._num_merges = 0
         self._under_way = False
         self._trimmed: Snapshot | None = None
-        self._ready: _Taken | None = None
+        self._folded_capture: _Capture | None = None
         """A snapshot whose full copies are in the log, and which has to be written next."""
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
@@ -111,11 +111,11 @@ class Snapshots:
             self._check_disk(run, self._blobs.root)
 
     def _check_disk(self, run: OpenRun, folder: Path) -> None:
-        needed_bytes = LEAST_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
+        needed_bytes = MIN_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
         chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
         own_bytes = sum(stored.num_bytes for chain in chains for stored in chain.needed)
         if 2 * needed_bytes > free_bytes + own_bytes:
-            self._warn(CROWDED.format(decimal(needed_bytes), folder, decimal(free_bytes)))
+            self._warn(LOW_DISK_SPACE.format(decimal(needed_bytes), folder, decimal(free_bytes)))
 
     def _warn(self, text: str) -> None:
         log.warning("%s", text)
@@ -125,7 +125,7 @@ class Snapshots:
         """Count a merge."""
         self._num_merges += 1
 
-    def reached(self, place: EntryId) -> None:
+    def reached(self, entry_id: EntryId) -> None:
         """The core has caught up with this entry: write a snapshot if one is due."""
         assert self._run is not None, "entries are only reported once the run has begun"
         state, settings = self._run.state, self._context.settings
@@ -138,28 +138,28 @@ class Snapshots:
             num_rounds >= service.snapshot_every_merges / settings.protocol.P
             or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)
             or (self._context.in_bucket and is_long)
-            or place.entry >= self._last_entry + MAX_ENTRIES
+            or entry_id.entry >= self._last_entry + MAX_ENTRIES
             or self._retention.mark(self._last_spent, state.spent) != ""
             or (state.spent < self._last_spent and not self.trouble)  # after a rollback
         )
         workers = self._context.workers
-        if self._ready is not None:
-            workers.submit(workers.snapshot, self._write, self._ready)
-            self._ready = None
+        if self._folded_capture is not None:
+            workers.submit(workers.snapshot, self._write, self._folded_capture)
+            self._folded_capture = None
         elif is_due and not self._under_way:
             self._under_way, self._num_merges = True, 0
-            self._last_s, self._last_entry = state.now_s, place.entry
-            workers.submit(workers.snapshot, self._fold_all, self._taken(self._run, place))
+            self._last_s, self._last_entry = state.now_s, entry_id.entry
+            workers.submit(workers.snapshot, self._fold_all, self._capture(self._run, entry_id))
 
     @property
     def _last_spent(self) -> int:
         return 0 if self.newest is None else self.newest.kept[-1].spent
 
-    def _taken(self, run: OpenRun, place: EntryId) -> _Taken:
+    def _capture(self, run: OpenRun, entry_id: EntryId) -> _Capture:
         context, parameters = self._context, run.parameters
         snapshot = Snapshot(
-            entry=place.entry,
-            digest=place.digest,
+            entry=entry_id.entry,
+            digest=entry_id.digest,
             epoch=context.log.epoch,
             owners=context.log.owners,
             numbers=context.settings.numbers(),
@@ -171,21 +171,21 @@ class Snapshots:
             revoked=dict(context.revocations),
             usage=context.log.usage,
         )
-        return _Taken(snapshot, run.state.merged, run.state.spent)
+        return _Capture(snapshot, run.state.merged, run.state.spent)
 
     def write_last(self) -> None:
         """Write the last snapshot. Everything else has stopped, so this may block the thread."""
-        place = self._context.log.place
-        if self._run is not None and (self.newest is None or self.newest.entry != place.entry):
-            self._write(self._taken(self._run, place))
+        entry_id = self._context.log.last_entry
+        if self._run is not None and (self.newest is None or self.newest.entry != entry_id.entry):
+            self._write(self._capture(self._run, entry_id))
 
     # ------------------------------------------------------------ on a worker
 
-    def _fold_all(self, taken: _Taken) -> None:
+    def _fold_all(self, capture: _Capture) -> None:
         """Fold all fragments, if that pays for one of them. The fragment with the most increments
         goes first, because the disk may not have room for all copies.
         """
-        chains = dict(taken.snapshot.chains)
+        chains = dict(capture.snapshot.chains)
         folded: list[Stored] = []
         trouble = ""
         due = []
@@ -198,12 +198,14 @@ class Snapshots:
                     chains[fragment] = chains[fragment].folded(folded[-1])
             except (MergerFailed, StoreError) as error:
                 trouble = f"can't write a full copy of the model, so the run's files grow: {error}"
-        taken = replace(taken, snapshot=replace(taken.snapshot, chains=chains), trouble=trouble)
+        capture = replace(
+            capture, snapshot=replace(capture.snapshot, chains=chains), trouble=trouble
+        )
         if folded:
-            then = partial(self._folded, folded, taken)
+            then = partial(self._folded, folded, capture)
             self._context.log.write([Folded(full) for full in folded], then)
         else:
-            self._write(taken)
+            self._write(capture)
 
     def _is_worth_folding(self, chains: dict[int, Chain]) -> bool:
         assert self._run is not None, "a snapshot is of a run"
@@ -244,16 +246,16 @@ class Snapshots:
         name = self._context.log.new_name(fragment, chains[fragment].version, ALL)
         return self._mergers.fold(fragment, chains[fragment], name)
 
-    def _write(self, taken: _Taken) -> None:
-        trouble = taken.trouble
+    def _write(self, capture: _Capture) -> None:
+        trouble = capture.trouble
         try:
-            snapshot = self._with_kept(taken)
+            snapshot = self._with_kept(capture)
             try:
                 write_snapshot(self._blobs, snapshot)
             except DiskFull:
                 # Without new snapshots the log can't be cleaned up, and would fill the disk.
                 self.make_room()
-                snapshot = self._with_kept(taken)
+                snapshot = self._with_kept(capture)
                 write_snapshot(self._blobs, snapshot)
             self.newest = snapshot
             self._context.counts.snapshots += 1
@@ -279,46 +281,46 @@ class Snapshots:
             with suppress(StoreError):  # the write that needs the room reports the trouble
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)
 
-    def _with_kept(self, taken: _Taken) -> Snapshot:
+    def _with_kept(self, capture: _Capture) -> Snapshot:
         """The snapshot with the list of those to keep, including itself."""
-        retention, snapshot = self._retention, taken.snapshot
+        retention, snapshot = self._retention, capture.snapshot
         chains = snapshot.chains
-        mark = retention.mark(self._last_spent, taken.spent)
+        milestone = retention.mark(self._last_spent, capture.spent)
         num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
         kept = Kept(
             entry=snapshot.entry,
-            tokens=taken.merged,
-            spent=taken.spent,
-            mark=mark,
+            tokens=capture.merged,
+            spent=capture.spent,
+            mark=milestone,
             written_s=time.time(),
             num_bytes=num_bytes,
             is_full=is_full,
             free_bytes=self._free_bytes(),
         )
-        older_ones = self.newest.kept if self.newest else ()
+        older_kept = self.newest.kept if self.newest else ()
         # An older snapshot can only have more tokens than this one if a rollback has undone it.
         before = [
-            replace(older, is_undone=older.is_undone or older.tokens > taken.merged)
-            for older in older_ones
+            replace(older, is_undone=older.is_undone or older.tokens > capture.merged)
+            for older in older_kept
         ]
         # A trainer may write its new checkpoint before it deletes the old one. So the disk only
         # counts as short if it was at the last snapshot too.
         free_bytes = max(recent.free_bytes for recent in [*before[-1:], kept])
         for given_up in beyond_share(self._blobs, before, chains, free_bytes):
-            self._warn(GIVEN_UP.format(given_up.mark))
+            self._warn(SNAPSHOT_DELETED.format(given_up.mark))
             before[before.index(given_up)] = replace(given_up, mark="")
         return replace(snapshot, kept=retention.kept([*before, kept]))
 
     # ------------------------------------------------------------ on the control thread again
 
-    def _folded(self, folded: list[Stored], taken: _Taken) -> None:
+    def _folded(self, folded: list[Stored], capture: _Capture) -> None:
         """The log has the full copies. `reached` comes next, unless the syncer is stopping."""
         assert self._run is not None, "a snapshot is of a run"
         for full in folded:
             self._run.parameters.fold(place_of(full.name)[0], full)
-        self._ready = taken
+        self._folded_capture = capture
 
     def _finished(self, trouble: str) -> None:
         """The worker has finished. After a failure, the next snapshot is due soon."""

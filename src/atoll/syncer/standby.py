@@ -29,7 +29,7 @@ WAIT, TRY, OVER = "wait", "try", "over"
 class Turn:
     """What to do now, and why. `entry` is the last one in the log; 0 if there is none."""
 
-    do: str
+    action: str
     entry: int
     why: str
 
@@ -41,41 +41,43 @@ class OwnerWatch:
     blobs: Blobs
     silence_s: float = SILENCE_S
     clock: Callable[[], float] = time.monotonic
-    _at: Cursor | None = None
-    _last: Entry | None = None
-    _since_s: float = 0.0
+    _cursor: Cursor | None = None
+    _last_entry: Entry | None = None
+    _silent_since_s: float = 0.0
 
     def poll(self) -> Turn:
         """Read any new entries, and decide what to do. May block if the store is slow."""
         now_s = self.clock()
         try:
-            self._read_further(now_s)
+            self._read_new_entries(now_s)
         except RunNotFound:
             return Turn(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
-            self._since_s = self.clock()  # the syncer may be writing even though we can't read
+            self._silent_since_s = (
+                self.clock()
+            )  # the syncer may be writing even though we can't read
             return Turn(WAIT, 0, f"can't read the run's log: {error}")
-        return self._judge(now_s - self._since_s)
+        return self._decide(now_s - self._silent_since_s)
 
-    def _read_further(self, now_s: float) -> None:
-        if self._at is None:
+    def _read_new_entries(self, now_s: float) -> None:
+        if self._cursor is None:
             run = read_run(self.blobs)
-            self._at, self._since_s = run.end, self.clock()
-            self._last = run.entries[-1] if run.entries else None
+            self._cursor, self._silent_since_s = run.end, self.clock()
+            self._last_entry = run.entries[-1] if run.entries else None
         # A standby that was frozen, or was serving, may be waiting for an entry that has been
         # deleted since. That looks just like silence, so make sure that the log ends here.
-        is_silent = now_s - self._since_s >= self.silence_s
+        is_silent = now_s - self._silent_since_s >= self.silence_s
         try:
-            entries = self._at.read_to_end() if is_silent else iter(self._at.read, None)
+            entries = self._cursor.read_to_end() if is_silent else iter(self._cursor.read, None)
             for entry in entries:
-                self._last, self._since_s = entry, self.clock()
+                self._last_entry, self._silent_since_s = entry, self.clock()
         except Trimmed:
-            self._at = None  # these entries are gone: start again at the newest snapshot
-            self._read_further(now_s)
+            self._cursor = None  # these entries are gone: start again at the newest snapshot
+            self._read_new_entries(now_s)
 
-    def _judge(self, silent_s: float) -> Turn:
-        assert self._at is not None, "the log was read"
-        entry, last = self._at.number, self._last
+    def _decide(self, silent_s: float) -> Turn:
+        assert self._cursor is not None, "the log was read"
+        entry, last = self._cursor.number, self._last_entry
         who = "its syncer" if last is None else str(last.owner)
         facts = () if last is None else last.facts
         for fact in facts:

@@ -192,7 +192,7 @@ class EntryId:
 
 
 @dataclass(frozen=True)
-class _Waiting:
+class _QueuedWrite:
     facts: Sequence[Fact]
     then: Callable[[], None]
     done: Future[None] = field(default_factory=Future)
@@ -231,14 +231,14 @@ class LogThread:
         self._ask = ask
         self._stopping = stopping
         self._on_fatal = on_fatal
-        self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[_QueuedWrite | None] = queue.SimpleQueue()
         self._numbers = count(1)
         self._is_over = False
-        self._late: Future[None] | None = None
+        self._timed_out_write: Future[None] | None = None
         self._thread = new_thread("log", self._run, on_crash=self._crashed)
 
     @property
-    def place(self) -> EntryId:
+    def last_entry(self) -> EntryId:
         """The last entry."""
         return EntryId(self._writer.number, self._writer.digest)
 
@@ -252,7 +252,7 @@ class LogThread:
         Once they are on disk, `then` runs on the control thread, and the future completes.
         Callbacks run in the order of these calls.
         """
-        waiting = _Waiting(facts, then)
+        waiting = _QueuedWrite(facts, then)
         self._queue.put(waiting)
         if self._is_over:
             self._refuse_all()  # the thread no longer reads the queue
@@ -263,7 +263,7 @@ class LogThread:
         try:
             written.result(0.0 if self.trouble else PATIENCE_S)
         except TimeoutError:
-            self._late = written
+            self._timed_out_write = written
             raise Refusal(507, "disk", self.trouble or "the disk is too slow", retry_s=5) from None
 
     def catch_up(self) -> None:
@@ -272,8 +272,8 @@ class LogThread:
         That write still takes effect. A retried request has to wait for it, or the same fact would
         be written twice.
         """
-        if self._late is not None:
-            self.wait_for(self._late)
+        if self._timed_out_write is not None:
+            self.wait_for(self._timed_out_write)
 
     def new_name(self, fragment: int, version: int, form: str) -> str:
         """A name for a version's files that no syncer has used before."""
@@ -304,7 +304,7 @@ class LogThread:
 
     def _write_next(self) -> bool:
         """Write one entry, retrying until it succeeds. Returns False if it was the last."""
-        waiting, more_to_come = self._take()
+        waiting, more_to_come = self._take_queued()
         usage = self.usage  # a retry has to write the same bytes
         while waiting or more_to_come:
             try:
@@ -324,12 +324,12 @@ class LogThread:
                     self._fail(waiting)
                     return more_to_come
         self.trouble = ""
-        self._ask(self._tell, waiting, self.place)
+        self._ask(self._apply_written, waiting, self.last_entry)
         return more_to_come
 
-    def _take(self) -> tuple[list[_Waiting], bool]:
+    def _take_queued(self) -> tuple[list[_QueuedWrite], bool]:
         """Take all queued writes, waiting up to `IDLE_S`. The flag is False after `finish`."""
-        found: list[_Waiting] = []
+        found: list[_QueuedWrite] = []
         try:
             item = self._queue.get(timeout=IDLE_S)
             while item is not None:
@@ -347,13 +347,13 @@ class LogThread:
                 if item is not None:
                     self._fail([item])
 
-    def _fail(self, waiting: list[_Waiting]) -> None:
+    def _fail(self, waiting: list[_QueuedWrite]) -> None:
         for write in waiting:
             write.done.set_exception(starting("the syncer is stopping"))
 
     # ------------------------------------------------------------ on the control thread
 
-    def _tell(self, written: list[_Waiting], place: EntryId) -> None:
+    def _apply_written(self, written: list[_QueuedWrite], entry_id: EntryId) -> None:
         for write in written:
             try:
                 write.then()
@@ -361,4 +361,4 @@ class LogThread:
                 write.done.set_exception(error)
                 raise
             write.done.set_result(None)
-        self.on_entry(place)
+        self.on_entry(entry_id)

@@ -48,7 +48,9 @@ class ModelDescription:
 def describe(model: nn.Module) -> ModelDescription:
     """Describe a model, keeping its tensors in model order."""
     # Parameters, then persistent floating-point buffers, each under its first name.
-    named = _once([*model.named_parameters(), *_floating_persistent_buffers(model)])
+    named = _without_tied_duplicates(
+        [*model.named_parameters(), *_floating_persistent_buffers(model)]
+    )
     names = canonical_names(_without_data_parallel(model, [name for name, _ in named]))
     tables = (nn.Embedding, nn.EmbeddingBag)
     embeddings = {
@@ -77,7 +79,11 @@ def tensors_of(model: nn.Module) -> dict[str, Tensor]:
 
 def canonical_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """These tensors by canonical name. Tied ones appear once, under their first name."""
-    kept = [(name, tensor) for name, tensor in _once(tensors.items()) if prod(shape_of(tensor))]
+    kept = [
+        (name, tensor)
+        for name, tensor in _without_tied_duplicates(tensors.items())
+        if prod(shape_of(tensor))
+    ]
     names = canonical_names([name for name, _ in kept])
     return {name: tensor for name, (_, tensor) in zip(names, kept, strict=True)}
 
@@ -107,7 +113,7 @@ def canonical_names(names: Sequence[str]) -> list[str]:
     return stripped
 
 
-def _once(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+def _without_tied_duplicates(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
     """Each of several tied tensors only once, under its first name."""
     first: dict[object, tuple[str, Tensor]] = {}
     for name, tensor in named:
@@ -145,8 +151,10 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
             hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
         if not (values.is_floating_point() and len(values)):
             return hasher.hexdigest()
-        dice = random.Random(repr(shape_of(tensor)))  # only `random()` is the same in every Python
-        places = [int(dice.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
+        generator = random.Random(
+            repr(shape_of(tensor))
+        )  # only `random()` is the same in every Python
+        places = [int(generator.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
         sample = values[[*places, -1]].tolist()  # added tokens are an embedding's last rows
         return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()
 

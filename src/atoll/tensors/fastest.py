@@ -64,44 +64,44 @@ class FastestKernels:
 
     def expect(self, num_parameters: int) -> None:
         """Count a first round in advance, so that a large model's kernels are ready for it."""
-        self._chosen(PASSES_PER_ROUND * num_parameters)
+        self._kernels_for(PASSES_PER_ROUND * num_parameters)
 
     def settle(self) -> None:
         """If the fused kernels are on their way, wait for them. This is for measurements."""
         if self._child is not None:
             self._child.process.wait()
-            self._chosen(0)
+            self._kernels_for(0)
 
     def code_squares(self, file: TileFile) -> Tensor:
         """See `Kernels`."""
-        return self._chosen(file.size).code_squares(file)
+        return self._kernels_for(file.size).code_squares(file)
 
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """See `Kernels`."""
-        self._chosen(len(out) * len(terms)).add_(out, terms, start)
+        self._kernels_for(len(out) * len(terms)).add_(out, terms, start)
 
     def cut_(self, model: Tensor, published: Tensor, out: TileFile, start: int) -> None:
         """See `Kernels`."""
-        self._chosen(len(model)).cut_(model, published, out, start)
+        self._kernels_for(len(model)).cut_(model, published, out, start)
 
     def install_(
         self, out: Tensor, base: Tensor, terms: Sequence[Term], start: int, published: Tensor | None
     ) -> None:
         """See `Kernels`."""
-        self._chosen(len(out) * len(terms)).install_(out, base, terms, start, published)
+        self._kernels_for(len(out) * len(terms)).install_(out, base, terms, start, published)
 
     def step_(
         self, momentum: Tensor, terms: Sequence[Term], rates: Rates, out: TileFile, span: range
     ) -> None:
         """See `Kernels`."""
         numel = max(SMALLEST_STEP_NUMEL, len(span) * (1 + len(terms)))
-        self._chosen(numel).step_(momentum, terms, rates, out, span)
+        self._kernels_for(numel).step_(momentum, terms, rates, out, span)
 
-    def _chosen(self, numel: int) -> Kernels:
+    def _kernels_for(self, numel: int) -> Kernels:
         """The kernels for a call with this many values."""
         if self._fused is None and self._lock.acquire(blocking=False):
             try:
-                self._move_on(numel)
+                self._advance(numel)
             except Exception as error:  # noqa: BLE001  # whatever numba raises only costs speed
                 self.trouble, self._child = TROUBLE % error, None
                 log.warning(TROUBLE, error)
@@ -109,7 +109,7 @@ class FastestKernels:
                 self._lock.release()
         return self._fused or cast(Kernels, kernels)
 
-    def _move_on(self, numel: int) -> None:
+    def _advance(self, numel: int) -> None:
         if self._fused is not None or self.trouble:
             return
         if self._child is None:

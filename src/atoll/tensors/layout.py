@@ -114,7 +114,7 @@ class Layout:
         text = json.dumps(self.to_dict(), sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()
 
-    def beside(self, run: Layout) -> Layout:
+    def comparable_to(self, run: Layout) -> Layout:
         """This layout, for comparison with the run's: rounding and quantizing don't count."""
         frozen = dict(self.frozen_digests)
         for name, digest in run.frozen_digests.items():

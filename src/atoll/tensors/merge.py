@@ -132,7 +132,7 @@ class MergedTiles:
         self._pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
-        self._whole: list[TileFile] = []
+        self._lifted_tiles: list[TileFile] = []
         """With `lifted`: the result for each tile."""
         self._spans: dict[Piece, list[_PlacedSpan]] = {}
         for index, tile in enumerate(tiles):
@@ -140,11 +140,11 @@ class MergedTiles:
                 self._spans.setdefault(span.piece, []).append(_PlacedSpan(index, number, span))
         if rule == "rda":
             pieces = [piece for piece in self._spans if piece.kind != "embedding"]
-            self._factors = {piece: self._radial(piece) for piece in pieces}
+            self._factors = {piece: self._rda_factors(piece) for piece in pieces}
         elif rule == "lifted":
             kinds = ("matrix", "embedding")
             matrices = [piece for piece in self._spans if piece.kind in kinds]
-            self._whole = self._lifted(matrices, map_strips) if matrices else []
+            self._lifted_tiles = self._lifted(matrices, map_strips) if matrices else []
 
     def step_(self, index: int, momentum: Tensor, outer: OuterSettings, codec: Codec) -> Measured:
         """Update `momentum` for the tile with this index, and return its increment. Raises
@@ -157,7 +157,7 @@ class MergedTiles:
                 terms = self._terms(index, self._factors.get(span.piece))
                 self._kernels.step_(momentum, terms, rates, out, range(span.at, span.end))
         else:
-            terms = [(self._whole[index], 1.0)] if self._whole else self._terms(index)
+            terms = [(self._lifted_tiles[index], 1.0)] if self._lifted_tiles else self._terms(index)
             self._kernels.step_(momentum, terms, rates, out, range(tile.size))
         found = measured(self._kernels, tile, out)
         if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
@@ -169,22 +169,20 @@ class MergedTiles:
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [(each.tiles[index].file, factor) for each, factor in pairs if factor]
 
-    def _length(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
+    def _norm(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
         return sqrt(
             fsum(pseudo_gradient.tiles[at.tile].squares[at.number] for at in self._spans[piece])
         )
 
-    def _shorten_(self, values: Tensor, piece: Piece) -> None:
+    def _limit_norm_(self, values: Tensor, piece: Piece) -> None:
         """The limit has the same coefficients as the mean, so late work counts as much as any."""
-        limit = fsum(
-            each.coefficient * self._length(each, piece) for each in self._pseudo_gradients
-        )
+        limit = fsum(each.coefficient * self._norm(each, piece) for each in self._pseudo_gradients)
         parts = torch.split(values, STRIP_NUMEL)
         length = sqrt(fsum(float(part.double().square_().sum()) for part in parts))
         if length > limit:
             values *= limit / length
 
-    def _radial(self, piece: Piece) -> list[float]:
+    def _rda_factors(self, piece: Piece) -> list[float]:
         """The factors for which the sum of the pseudo-gradients is their RDA.
 
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
@@ -192,7 +190,7 @@ class MergedTiles:
         """
         spans, length, factors = self._spans[piece], 0.0, []
         for pseudo_gradient in self._pseudo_gradients:
-            norm = self._length(pseudo_gradient, piece)
+            norm = self._norm(pseudo_gradient, piece)
             if norm > 1e-30 and not pseudo_gradient.is_guest:
                 factors.append(pseudo_gradient.coefficient / norm)
                 length += pseudo_gradient.coefficient * norm
@@ -224,7 +222,7 @@ class MergedTiles:
                 # With values close to underflow, `eigh` may not converge. Then keep the mean.
                 with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
                     matrix.copy_(lifted(matrix, map_strips))
-            self._shorten_(whole, piece)
+            self._limit_norm_(whole, piece)
             results = torch.split(whole, [len(part) for part in parts])
             for part, result in zip(parts, results, strict=True):
                 part.copy_(result)

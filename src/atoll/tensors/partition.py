@@ -74,8 +74,8 @@ def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
     """The first balanced attempt, or else the one whose largest bin is smallest."""
     mean_numel = sum(spec.numel for spec in tensors) / num_fragments
     target_numel = max(mean_numel, *(spec.row_numel for spec in tensors)) * 4 / 3
-    tries: list[Bins] = []
-    for embedding_bins in _shares_for_embeddings(tensors, num_fragments):
+    attempts: list[Bins] = []
+    for embedding_bins in _embedding_bin_counts(tensors, num_fragments):
         refinement = 1
         while True:
             limit_numel = mean_numel / refinement
@@ -84,19 +84,19 @@ def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
             if is_full and _largest_numel(bins) <= target_numel:
                 return bins
             if is_full:
-                tries.append(bins)
+                attempts.append(bins)
             if limit_numel < 1 or (is_full and refinement >= MAX_REFINEMENT):
                 break
             refinement *= 2
-    assert tries, "single rows always fill all bins"
-    return min(tries, key=_largest_numel)
+    assert attempts, "single rows always fill all bins"
+    return min(attempts, key=_largest_numel)
 
 
 def _largest_numel(bins: Bins) -> int:
     return max(sum(part.numel for part in parts) for parts in bins)
 
 
-def _shares_for_embeddings(tensors: Sequence[TensorSpec], num_fragments: int) -> list[int]:
+def _embedding_bin_counts(tensors: Sequence[TensorSpec], num_fragments: int) -> list[int]:
     """Candidate numbers of bins to reserve for embeddings, best first; 0 reserves none."""
     embedding_numel = sum(spec.numel for spec in tensors if spec.kind == "embedding")
     numel = sum(spec.numel for spec in tensors)

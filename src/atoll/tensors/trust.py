@@ -84,7 +84,7 @@ ABSURD = 1e15
 """Work stronger than this is left out even if most learners send it: its squares would overflow."""
 MAX_GUESTS = 4096
 """How many guests' agreements are remembered."""
-BOLD = 4
+HEAVY_WEIGHT = 4
 """Rule 4 applies to work whose weight is more than this many times the usual weight."""
 NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
@@ -165,7 +165,7 @@ class WorkHistory:
         self._merges: dict[int, _PastMerge] = {}
         self._agreements: dict[str, list[float]] = {}
 
-    def lately(self, guest: str, agreement: float) -> float:
+    def record_agreement(self, guest: str, agreement: float) -> float:
         """Note a guest's agreement, and return its mean over the recent merges."""
         recent = [*self._agreements.pop(guest, ()), agreement][-RECENT:]
         self._agreements[guest] = recent
@@ -214,28 +214,30 @@ def judge(
     buffers = tuple(coefficient / divisor for coefficient in coefficients)
 
     all_weight = fsum(claim.weight for claim in claims)
-    given_way = 0.0  # the share of the trusted work's strength that the guests add
+    guest_strength = 0.0  # the share of the trusted work's strength that the guests add
     guests = [claim for claim in claims if claim.is_guest]
     # If the trusted learners changed nothing, there is nothing to compare with.
     trusted_shares = {
         row: share for row, share in trusted_shares.items() if share * sums.squares[row]
     }
     if guests and trusted_shares:
-        standard = _Standard(trusted_shares, sums, [FIDELITY[claim.coding] for claim in claims])
+        reference = _TrustedReference(
+            trusted_shares, sums, [FIDELITY[claim.coding] for claim in claims]
+        )
         for guest in guests:
             row = rows[guest.name]
-            agreement = standard.agreement(row)
-            lately = history.lately(guest.learner, agreement)
-            if lately < MIN_AGREEMENT:
+            agreement = reference.agreement(row)
+            recent = history.record_agreement(guest.learner, agreement)
+            if recent < MIN_AGREEMENT:
                 outliers += (guest.name,)
             elif agreement > 0:
-                share = guest.weight / all_weight * min(1.0, agreement, lately)
-                strength = sqrt(sums.squares[row]) / standard.strength
-                peak = sums.peaks[row] / (PEAK_ROOM * standard.peak)
+                share = guest.weight / all_weight * min(1.0, agreement, recent)
+                strength = sqrt(sums.squares[row]) / reference.strength
+                peak = sums.peaks[row] / (PEAK_ROOM * reference.peak)
                 coefficients[row] = share * min(guest.scale, 1 / max(strength, peak))
-                given_way += coefficients[row] * strength
+                guest_strength += coefficients[row] * strength
     for row in trusted_shares:
-        coefficients[row] *= 1 - given_way
+        coefficients[row] *= 1 - guest_strength
     cosines = _cosines([claim for claim in kept if claim.name not in outliers], rows, sums)
     return Verdict(tuple(coefficients), buffers, outliers, cosines)
 
@@ -253,7 +255,7 @@ def _cosines(
     return tuple(zip(found, _agreements(products, strengths, min(strengths)), strict=True))
 
 
-class _Standard:
+class _TrustedReference:
     """The trusted work of a merge, as the standard for guests. `shares` has its coefficients, by
     row of the sums.
     """
@@ -311,7 +313,7 @@ def _judge_trusted(
     # Rule 2. Idle work is only suspicious if it claims many tokens.
     least = IDLE * median_high(sizes.values())  # with two, use the stronger
     idle = [claim for claim in kept if sizes[claim.learner] < least]
-    outliers += tuple(claim.name for claim in idle if claim.weight > BOLD * usual_weight)
+    outliers += tuple(claim.name for claim in idle if claim.weight > HEAVY_WEIGHT * usual_weight)
     kept = [claim for claim in kept if claim not in idle]
     strengths = [sizes[claim.learner] for claim in kept]
     usual = median_low(strengths)
@@ -333,8 +335,8 @@ def _judge_trusted(
         if is_against and not claim.has_share:  # rule 3
             outliers += (claim.name,)
             continue
-        is_bold = claim.weight > BOLD * usual_weight
-        if usual_agreement > noise and is_bold and agreement < usual_agreement / 2:  # rule 4
+        is_heavy = claim.weight > HEAVY_WEIGHT * usual_weight
+        if usual_agreement > noise and is_heavy and agreement < usual_agreement / 2:  # rule 4
             outliers += (claim.name,)
             claim = replace(claim, weight=usual_weight)
         earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5

@@ -47,14 +47,14 @@ def results(root: Path, rule: Rule, num_mergers: int, num_threads: int) -> list[
         patch.setattr(pool, "num_processes", lambda *_: num_mergers)
         patch.setattr(pool, "MIN_THREADS", num_threads)
         patch.setattr(machine, "num_cores", lambda: 1)
-        patch.setattr(pool, "MergerProcess", lambda own, *_: pool._Inside(own, options))
+        patch.setattr(pool, "MergerProcess", lambda own, *_: pool._InProcessMerger(own, options))
         mergers = MergerPool(LAYOUT, options)
 
     def upload(number: int, into: str = "") -> Saved:
         values = torch.randn(LAYOUT.numel, generator=dice) / (1 if into else 100)
         files, id = files_of(TILES, "fp32" if into else "int4", values), UploadId(number, 0, into)
         for tile, body in zip(TILES, files, strict=True):
-            owner = cast(pool._Inside, mergers.mergers[tile.owner(num_mergers)]).merger
+            owner = cast(pool._InProcessMerger, mergers.mergers[tile.owner(num_mergers)]).merger
             owner.keep(id, tile.number, as_uint8(body), is_protected=False)
         checked = mergers.check(id, tuple(map(tile_digest, files)), ())
         assert not checked.missing

@@ -65,8 +65,11 @@ MAX_HELD_BYTES = 4 << 20
 PEEK_BYTES = 2048
 TLS_HANDSHAKE = 22
 """The first byte of a TLS connection."""
-_WORD = LANE.format(lane="([0-9])").encode()
-_LANE_IN_TLS, _LANE_IN_HTTP = re.compile(b"\x0d" + _WORD), re.compile(b"\\A[A-Z]+ /" + _WORD + b"/")
+_LANE_NAME = LANE.format(lane="([0-9])").encode()
+_LANE_IN_TLS, _LANE_IN_HTTP = (
+    re.compile(b"\x0d" + _LANE_NAME),
+    re.compile(b"\\A[A-Z]+ /" + _LANE_NAME + b"/"),
+)
 """In a TLS hello, the word follows its length. Without TLS, the first request's path has it."""
 
 
@@ -153,9 +156,9 @@ class Connections:
     """
 
     def __init__(self) -> None:
-        self._most = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
-        self._new: dict[web.RequestHandler, str] = {}
-        self._num_new: Counter[str] = Counter()
+        self._max_new = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+        self._unauthenticated: dict[web.RequestHandler, str] = {}
+        self._num_by_host: Counter[str] = Counter()
         self._known_hosts: dict[str, None] = {}
         """The addresses from which a pass has come, oldest first."""
         self._handed: dict[int, web.RequestHandler] = {}
@@ -227,7 +230,7 @@ class Connections:
                     "refusing a connection from %s: %d recent ones, from all addresses, showed no "
                     "pass. If this goes on, let only the run's sites reach this port",
                     host,
-                    len(self._new),
+                    len(self._unauthenticated),
                 )
             connection.close()
             return
@@ -287,24 +290,26 @@ class Connections:
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, count it."""
-        num_hosts = len({*self._num_new, host})
-        most = self._most
+        num_hosts = len({*self._num_by_host, host})
+        limit = self._max_new
         if host not in self._known_hosts:
             for_strangers = max(MAX_NEW_FOR_STRANGERS, MIN_NEW_PER_STRANGER * num_hosts)
-            most = min(most, for_strangers)
-        share = most // num_hosts
-        if len(self._new) >= most:  # addresses that came earlier still hold larger shares
+            limit = min(limit, for_strangers)
+        share = limit // num_hosts
+        if (
+            len(self._unauthenticated) >= limit
+        ):  # addresses that came earlier still hold larger shares
             share = min(share, FEW_NEW)
-        if self._num_new[host] >= max(1, min(MAX_NEW, share)):
+        if self._num_by_host[host] >= max(1, min(MAX_NEW, share)):
             return False
-        self._num_new[host] += 1
-        self._new[protocol] = host
+        self._num_by_host[host] += 1
+        self._unauthenticated[protocol] = host
         return True
 
     def _close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
         """Close a connection that hasn't shown a pass in time. A merger closes its own."""
         self._handed.pop(number, None)
-        if protocol in self._new:
+        if protocol in self._unauthenticated:
             self._stop_counting(protocol)
             protocol.force_close()
 
@@ -320,7 +325,7 @@ class Connections:
 
     def admit(self, protocol: web.RequestHandler) -> None:
         """A connection has shown a pass, so its address no longer counts as a stranger's."""
-        host = self._new.get(protocol)
+        host = self._unauthenticated.get(protocol)
         if host is None:
             return
         self._stop_counting(protocol)
@@ -335,7 +340,7 @@ class Connections:
         A connection that never shows a pass is counted for the full `HEAD_S`, even if it closes
         earlier. That limits the rate of TLS handshakes per address.
         """
-        host = self._new.pop(protocol)
-        self._num_new[host] -= 1
-        if self._num_new[host] == 0:
-            del self._num_new[host]
+        host = self._unauthenticated.pop(protocol)
+        self._num_by_host[host] -= 1
+        if self._num_by_host[host] == 0:
+            del self._num_by_host[host]

@@ -77,7 +77,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
     `is_local`: only this machine can reach the syncer, so its page needs no pass.
     """
-    checks, onlooker = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
+    checks, observer_pass = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
 
     async def check(request: web.Request) -> None:
         pass_ = pass_in(request.headers.get("Authorization", ""), secret)
@@ -100,7 +100,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
             if is_local:
                 connections.admit(request.protocol)
             if request.path in (HEALTH, PAGE) or (is_local and _is_own_page(request)):
-                request[PASS] = onlooker
+                request[PASS] = observer_pass
                 handler_of(request).set_quota(HEAD_BYTES)  # for the page's next request
             else:
                 await check(request)

@@ -61,9 +61,10 @@ POLL_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
 Guests only get half of these places, or they could keep the first site from sending its files."""
-USUAL_S, PENALTY = 0.5, 10
-"""If a large body takes more than `USUAL_S` of CPU time, its sender has to wait `PENALTY` times the
-excess before it may send another."""
+FREE_CPU_S, PENALTY = 0.5, 10
+"""If a large body takes more than `FREE_CPU_S` of CPU time, its sender has to wait `PENALTY` times
+the excess before it may send another.
+"""
 SMALL_BYTES = 1 << 16
 NUM_POLLS = 100
 """A request for the history polls this many times for updates before giving up."""
@@ -94,7 +95,7 @@ class Handlers:
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._collecting: Future[Status] | None = None
-        self._next_s: dict[tuple[str, str], float] = {}
+        self._next_allowed_s: dict[tuple[str, str], float] = {}
         """By path and sender: when the next large body is allowed; infinite during an upload."""
 
     def routes(self) -> list[web.RouteDef]:
@@ -286,10 +287,10 @@ class Handlers:
             text = "its model has far more tensors than the run's"
             await self._blame(call, text)
             raise Refusal(409, "layout", text)
-        is_new = await self._take_model(call, LAYOUT_BYTES, self._take_layout)
+        is_new = await self._process_large_body(call, LAYOUT_BYTES, self._save_or_compare_layout)
         return Result(201 if is_new else 200)
 
-    def _take_layout(self, raw: bytes) -> bool:
+    def _save_or_compare_layout(self, raw: bytes) -> bool:
         """On a worker: save a layout, or compare it with the run's. Returns whether it is new."""
         layout = _layout_in(raw)
         with self._layout_lock:
@@ -299,7 +300,9 @@ class Handlers:
             run = self._driver.run
             if run is not None:
                 ours = run.parameters.layout
-                difference = first_difference(layout.beside(ours), ours, ("its model", "the run"))
+                difference = first_difference(
+                    layout.comparable_to(ours), ours, ("its model", "the run")
+                )
                 if difference is not None:
                     raise Refusal(409, "layout", f"its model doesn't match the run: {difference}")
                 return False
@@ -326,7 +329,7 @@ class Handlers:
             if saved.conventions is None or is_much_larger:
                 return Result(200)
         try:
-            is_new = await self._take_model(call, MODEL_FILES_BYTES, self._files.save)
+            is_new = await self._process_large_body(call, MODEL_FILES_BYTES, self._files.save)
         except WireError as error:
             raise Refusal(422, error.code, error.sentence) from error
         except StoreError as error:
@@ -335,41 +338,43 @@ class Handlers:
             ) from error
         return Result(201 if is_new else 200)
 
-    async def _take_model(
-        self, call: Call, limit_bytes: int, take: Callable[[bytes], bool]
+    async def _process_large_body(
+        self, call: Call, limit_bytes: int, process: Callable[[bytes], bool]
     ) -> bool:
-        """Read a large body, and pass it to `take` on a worker.
+        """Read a large body, and pass it to `process` on a worker.
 
         Each sender may only send one at a time, and has to pause after one that was slow to
-        process. If `take` finds that the learner's model doesn't match the run, the status shows
+        process. If `process` finds that the learner's model doesn't match the run, the status shows
         that.
         """
         name, pass_, took_s = call.learner, call.pass_, 0.0
         who = (call.path, name if pass_.name == ANYBODY else pass_.name)
         now_s = time.monotonic()
-        self._next_s = {sender: at_s for sender, at_s in self._next_s.items() if at_s > now_s}
-        num_arriving = [*self._next_s.values()].count(math.inf)
-        num_places = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
-        if who in self._next_s or num_arriving >= num_places:
+        self._next_allowed_s = {
+            sender: at_s for sender, at_s in self._next_allowed_s.items() if at_s > now_s
+        }
+        num_arriving = [*self._next_allowed_s.values()].count(math.inf)
+        num_slots = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
+        if who in self._next_allowed_s or num_arriving >= num_slots:
             raise Refusal(503, "busy", "too many large uploads at once: try again", retry_s=1)
-        self._next_s[who] = math.inf
+        self._next_allowed_s[who] = math.inf
 
-        def take_and_time(raw: bytes) -> bool:
+        def process_and_time(raw: bytes) -> bool:
             nonlocal took_s
             began_s = time.thread_time()  # CPU time only: waiting isn't the sender's fault
             try:
-                return take(raw)
+                return process(raw)
             finally:
                 took_s = time.thread_time() - began_s
 
         try:
-            return await self._work(take_and_time, await call.body(limit_bytes))
+            return await self._work(process_and_time, await call.body(limit_bytes))
         except Refusal as refused:
             if refused.status == 409:
                 await self._blame(call, refused.sentence)
             raise
         finally:
-            self._next_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - USUAL_S)
+            self._next_allowed_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - FREE_CPU_S)
 
     async def _blame(self, call: Call, why: str) -> None:
         if call.pass_.admits(call.learner):

@@ -61,7 +61,7 @@ from atoll.throttle import Throttle
 SILENT_S = 30.0
 """A process that waits for no answer, and hasn't written for this long, is forgotten."""
 SWEEP_S = 60.0
-LEFT_S = 3600.0
+ABANDONED_S = 3600.0
 """An uploaded tile that has been in the store for this long will never be committed."""
 RETRY_S = 1.0
 LOG_AGAIN_S = 600.0
@@ -110,7 +110,7 @@ class SyncerMailbox:
 
     def open(self) -> None:
         """Start reading letters."""
-        for loop in (self._poll(), self._sweep(TO, SWEEP_S), self._sweep(UPLOADS, LEFT_S)):
+        for loop in (self._poll(), self._sweep(TO, SWEEP_S), self._sweep(UPLOADS, ABANDONED_S)):
             self.start(loop, on_crash=self._on_fatal)  # a syncer that is deaf must not look alive
 
     async def close(self) -> None:
@@ -140,7 +140,7 @@ class SyncerMailbox:
             return await asyncio.wrap_future(self._pool.submit(function, *args))
 
     @contextmanager
-    def surviving(self, action: str) -> Iterator[None]:
+    def logging_store_errors(self, action: str) -> Iterator[None]:
         """Log the store's errors instead of raising them."""
         try:
             yield
@@ -155,61 +155,63 @@ class SyncerMailbox:
 
     async def _poll(self) -> None:
         while True:
-            with self.surviving("read the sites' messages"):
+            with self.logging_store_errors("read the sites' messages"):
                 listing = await self.in_thread(OWN, by_folder, self.store, IN)
                 for folder, names in listing.items():
                     self._start_reading(folder, names)
             await asyncio.sleep(self.store.poll_s)
 
     def _start_reading(self, folder: str, names: list[str]) -> None:
-        by_place = defaultdict[Postbox | None, list[tuple[int, str]]](list)
+        by_postbox = defaultdict[Postbox | None, list[tuple[int, str]]](list)
         for name in names:
-            place, number = postbox_in(name) or (None, 0)
-            by_place[place].append((number, name))
+            postbox, number = postbox_in(name) or (None, 0)
+            by_postbox[postbox].append((number, name))
         reading = self.folders[folder].reading
-        for place, letters in by_place.items():
-            if place not in reading and len(reading) < PAGE:
-                reading.add(place)
-                self.start(self._read_newest(folder, place, letters))
+        for postbox, letters in by_postbox.items():
+            if postbox not in reading and len(reading) < PAGE:
+                reading.add(postbox)
+                self.start(self._read_newest(folder, postbox, letters))
 
     async def _read_newest(
-        self, folder: str, place: Postbox | None, letters: list[tuple[int, str]]
+        self, folder: str, postbox: Postbox | None, letters: list[tuple[int, str]]
     ) -> None:
         """Handle the newest of a process's letters, and delete them all."""
         try:
-            with self.surviving(f"read a message in {IN}/{folder}"):
-                if place is not None:
-                    await self._read(place, *max(letters))
+            with self.logging_store_errors(f"read a message in {IN}/{folder}"):
+                if postbox is not None:
+                    await self._read(postbox, *max(letters))
         except Exception:  # the edge of a request: a bug must not keep the letter in the store
             log.exception("can't handle a message in %s/%s", IN, folder)
         names = [name for _, name in letters]
-        if place in self.senders:
-            names += self.senders[place].read_replies()
-        with self.surviving(f"delete messages in {IN}/{folder}"):
+        if postbox in self.senders:
+            names += self.senders[postbox].read_replies()
+        with self.logging_store_errors(f"delete messages in {IN}/{folder}"):
             await self.in_thread(folder, delete_stored, self.store, names)
-        self.folders[folder].reading.remove(place)
+        self.folders[folder].reading.remove(postbox)
 
-    async def _read(self, place: Postbox, number: int, name: str) -> None:
-        body = await self.in_thread(place.folder, self.store.get, name, SMALL_BYTES)
+    async def _read(self, postbox: Postbox, number: int, name: str) -> None:
+        body = await self.in_thread(postbox.folder, self.store.get, name, SMALL_BYTES)
         is_large = body == b""
-        async with self.folders[place.folder].large if is_large else nullcontext():
+        async with self.folders[postbox.folder].large if is_large else nullcontext():
             if is_large:
-                body = await self.in_thread(place.folder, self.store.get, name, LONGEST_BYTES)
+                body = await self.in_thread(postbox.folder, self.store.get, name, LONGEST_BYTES)
             if body is None:  # the listing is older than the last deletion
                 return
-            pass_, sender = claimed(claim_in(body), self._secret), self.senders.get(place)
+            pass_, sender = claimed(claim_in(body), self._secret), self.senders.get(postbox)
             letter = None
             # One pass per postbox, or a sender's commands would run with another's rights.
             is_same_pass = sender is None or sender.pass_ == pass_
-            if pass_ is not None and is_same_pass and folder_of(pass_) == place.folder:
-                letter = await self.in_thread(place.folder, open_letter, pass_, name, body, Letter)
+            if pass_ is not None and is_same_pass and folder_of(pass_) == postbox.folder:
+                letter = await self.in_thread(
+                    postbox.folder, open_letter, pass_, name, body, Letter
+                )
             if pass_ is None or letter is None:
                 self._warn(
-                    f"ignored a message in {IN}/{place.folder}: it is damaged, or isn't signed "
+                    f"ignored a message in {IN}/{postbox.folder}: it is damaged, or isn't signed "
                     "with that invite to this run"
                 )
                 return
-            sender = self.senders.get(place) or _Sender(self, place, pass_)
+            sender = self.senders.get(postbox) or _Sender(self, postbox, pass_)
             await sender.take(number, letter)
             if is_large:  # its commands keep it in memory
                 await sender.commands_done()
@@ -229,19 +231,19 @@ class SyncerMailbox:
         before: set[str] = set()
         while True:
             left: set[str] = set()
-            with self.surviving(f"look for old files in {top}"):
+            with self.logging_store_errors(f"look for old files in {top}"):
                 listing = await self.in_thread(OWN, by_folder, self.store, top)
                 for folder, names in listing.items():
                     unread = {name for name in names if not self._is_for_a_sender(name)}
                     left |= unread
-                    with self.surviving(f"delete old files in {top}/{folder}"):
+                    with self.logging_store_errors(f"delete old files in {top}/{folder}"):
                         await self.in_thread(OWN, delete_stored, self.store, before & unread)
             before = left
             await asyncio.sleep(period_s)
 
     def _is_for_a_sender(self, name: str) -> bool:
-        place, _ = postbox_in(name) or (None, 0)
-        return place in self.senders
+        postbox, _ = postbox_in(name) or (None, 0)
+        return postbox in self.senders
 
 
 def _pattern_of(path: str) -> re.Pattern[str]:
@@ -279,9 +281,9 @@ def _awaits_ticket(asked: Asked) -> bool:
 class _Sender:
     """One process that writes letters. For a guest, it counts as a connection (`Allowance`)."""
 
-    def __init__(self, mailbox: SyncerMailbox, place: Postbox, pass_: Pass) -> None:
+    def __init__(self, mailbox: SyncerMailbox, postbox: Postbox, pass_: Pass) -> None:
         self.pass_ = pass_
-        self._mailbox, self._checks, self._place = mailbox, mailbox.checks, place
+        self._mailbox, self._checks, self._postbox = mailbox, mailbox.checks, postbox
         self._ticket = secrets.token_hex(16)
         self._link: _LetterLink | None = None
         self._seen_s = time.monotonic()
@@ -300,16 +302,16 @@ class _Sender:
         self._may_lack_a_reply = False
         """Whether the next reply should fill the first gap after those that it has read."""
         self._writing = mailbox.start(self._write_replies())
-        mailbox.senders[place] = self
+        mailbox.senders[postbox] = self
 
     def is_closing(self) -> bool:
         """Whether this process was forgotten."""
-        return self._mailbox.senders.get(self._place) is not self
+        return self._mailbox.senders.get(self._postbox) is not self
 
     def abort(self, why: str = LOST_LINK) -> None:
         """Forget this process, and with it the ticket for its orders."""
         if not self.is_closing():
-            del self._mailbox.senders[self._place]
+            del self._mailbox.senders[self._postbox]
         self._writing.cancel()
         if self._link is not None:
             self._link.close(GOING_AWAY, why)
@@ -335,7 +337,7 @@ class _Sender:
             if letter.frame:
                 await self._hear(letter)
             elif is_first and not letter.asked:
-                await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
+                await self._checks.admit(self.pass_, self._postbox.learner, self, COSTLY_S)
         except Refusal as error:
             result = self._checks.refused(error)
             self._refused = Answered(0, result.status, result.body)
@@ -362,7 +364,7 @@ class _Sender:
         """Pass a control message to the driver, with the checks of a control connection."""
         reception, allowance = self._mailbox.reception, self._checks.allowance(self.pass_)
         if self._link is None or self._link.why:
-            await self._checks.admit(self.pass_, self._place.learner, self, COSTLY_S)
+            await self._checks.admit(self.pass_, self._postbox.learner, self, COSTLY_S)
             self._checks.permit(self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol))
             reception.driver.open_run()  # or raise Refusal
             if self.is_closing():
@@ -391,7 +393,7 @@ class _Sender:
     async def _run(self, asked: Asked, protocol: int) -> Result:
         path, _, query = asked.path.partition("?")
         command, match = self._mailbox.command_for(asked.method, path)
-        await self._checks.admit(self.pass_, self._place.learner, self, price_of(match))
+        await self._checks.admit(self.pass_, self._postbox.learner, self, price_of(match))
         self._checks.permit(self.pass_, asked.method, path, match, str(protocol))
         if command is None:
             raise Refusal(404, "unknown_path", f"there is no {asked.method} {path[:99]!r}")
@@ -407,7 +409,7 @@ class _Sender:
 
         call = Call(
             pass_=self.pass_,
-            learner=self._place.learner,
+            learner=self._postbox.learner,
             path=path,
             match=match,
             query=dict(parse_qsl(query)),
@@ -426,7 +428,7 @@ class _Sender:
     def read_replies(self) -> list[str]:
         """The replies that it has read since the last call. They can be deleted."""
         first, self._deleted = max(self._deleted, self._heard - MAX_UNREAD), self._heard
-        return [self._place.reply(number + 1) for number in range(first, self._heard)]
+        return [self._postbox.reply(number + 1) for number in range(first, self._heard)]
 
     async def _write_replies(self) -> None:
         while self._running or time.monotonic() < self._seen_s + SILENT_S:
@@ -435,7 +437,7 @@ class _Sender:
                     await self.has_news.wait()
             is_linked = self._link is not None and not self._link.why
             if self.has_news.is_set() or self._running or is_linked:
-                with self._mailbox.surviving("write to the sites"):
+                with self._mailbox.logging_store_errors("write to the sites"):
                     if await self._write():
                         continue
                 await asyncio.sleep(RETRY_S)
@@ -449,7 +451,7 @@ class _Sender:
                 answers.append(answer)
                 num_bytes += len(answer.body)
         reply = Reply(self._ticket, self.frame, tuple(answers), self._refused)
-        folder, store = self._place.folder, self._mailbox.store
+        folder, store = self._postbox.folder, self._mailbox.store
 
         def create(name: str) -> bool:
             return store.create(name, seal(self.pass_, name, reply))
@@ -466,7 +468,7 @@ class _Sender:
                 if number > self._heard + MAX_UNREAD:
                     return False
                 is_written = await self._mailbox.in_thread(
-                    folder, create, self._place.reply(number)
+                    folder, create, self._postbox.reply(number)
                 )
                 # A letter may have come in meanwhile. If the learner has already read this number,
                 # we only recreated a deleted reply. Use the next number.

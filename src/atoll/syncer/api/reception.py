@@ -54,7 +54,7 @@ class Reception:
             self.driver.links.greet(link, standing, run.names_in_use)
         except Refusal as error:
             self._context.notes.refused(standing.learner, Reason(error.code, error.sentence))
-            self._turn_away(link, standing, error)
+            self._refuse(link, standing, error)
         else:
             self.note_pass(standing.learner, link.pass_)
             run.tell(standing)
@@ -81,12 +81,14 @@ class Reception:
         if run.state.guests.get(learner) != guest_tokens:
             run.tell(ev.Invited(learner, pass_.is_guest, pass_.tokens))
 
-    def _turn_away(self, link: Link, said: Standing, why: Refusal) -> None:
+    def _refuse(self, link: Link, standing: Standing, why: Refusal) -> None:
         """Tell a learner that it can't take part. If that is final, also close its connection."""
         state = self.driver.open_run().state
         is_final = why.retry_s == 0
         reason = Reason(why.code, why.sentence)
-        news = refusal_for(state, said.learner, said.process, said.incarnation, reason, is_final)
+        news = refusal_for(
+            state, standing.learner, standing.process, standing.incarnation, reason, is_final
+        )
         link.send(encode(news))
         if is_final:
             link.close(REFUSED, f"{why.code}: {why.sentence}")

@@ -97,9 +97,9 @@ class UploadTarget:
     is_done: bool
 
     @property
-    def place(self) -> str:
-        path = PSEUDO_GRADIENT if self.id.number else INITIAL
-        return path.format(id=self.id, fragment=self.fragment)
+    def path(self) -> str:
+        template = PSEUDO_GRADIENT if self.id.number else INITIAL
+        return template.format(id=self.id, fragment=self.fragment)
 
 
 class TransferDesk:
@@ -141,14 +141,14 @@ class TransferDesk:
             return Committed()
         if len(body.tiles) != num_tiles:
             raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
-        said = described_in(body, target) if target.id.number else None
-        if said is not None:
-            self._check_tokens(said, pass_)
+        pseudo_gradient = _pseudo_gradient_in(body, target) if target.id.number else None
+        if pseudo_gradient is not None:
+            self._check_tokens(pseudo_gradient, pass_)
         reserved = self._reserve(target, pass_)
         if reserved.checking is None:
             if reserved.sealed:
                 return Committed()
-            checking = self._check(reserved, target, body.tiles, said, pass_)
+            checking = self._check(reserved, target, body.tiles, pseudo_gradient, pass_)
             reserved.checking = start_task(checking, on_crash=_log_unless_refusal)
         done, _ = await asyncio.wait([reserved.checking], timeout=READING_S)
         return done.pop().result() if done else Committed(is_reading=True)
@@ -181,7 +181,7 @@ class TransferDesk:
         files: tuple[str, ...] = ()
         if context.in_bucket:
             folder, tiles = folder_of(pass_), range(len(digests))
-            files = tuple(upload_name(folder, target.learner, target.place, tile) for tile in tiles)
+            files = tuple(upload_name(folder, target.learner, target.path, tile) for tile in tiles)
         try:
             checking = context.workers.checks.submit(mergers.check, reserved.upload, digests, files)
             checked = await asyncio.wrap_future(checking)
@@ -195,7 +195,7 @@ class TransferDesk:
                 num_bytes = max(sizes, default=reserved.num_bytes) + checked.saved.num_bytes
                 self._reception.count_traffic(target.learner, received=num_bytes)
             if pseudo_gradient is None:
-                await self._take_initial(reserved, checked)
+                await self._commit_initial(reserved, checked)
             else:
                 reserved.sealed = True
                 await self._control.answer(self._hand_to_core, pseudo_gradient, checked, pass_)
@@ -223,7 +223,7 @@ class TransferDesk:
             if isinstance(effect, fx.Discard) and effect.id == pseudo_gradient.id:
                 raise _rejection(effect.reason)
 
-    async def _take_initial(self, reserved: Reserved, checked: Checked) -> None:
+    async def _commit_initial(self, reserved: Reserved, checked: Checked) -> None:
         """Log a complete upload of version 0. Its files are deleted unless it ends up `sealed`."""
         upload = reserved.upload
         try:
@@ -306,11 +306,11 @@ class TransferDesk:
         state = self._driver.open_run().state
         fragment, member = state.fragments[number], state.roster.members.get(id.learner)
         if fragment.has_merged(id):
-            mark = fragment.marks[id.learner]
-            if mark.number == id.number:
+            last_merged = fragment.marks[id.learner]
+            if last_merged.number == id.number:
                 return True
             raise _rejection(
-                Reason("counted", f"version {mark.version} has a newer pseudo-gradient")
+                Reason("counted", f"version {last_merged.version} has a newer pseudo-gradient")
             )
         if member is None or member.incarnation != id.incarnation:
             raise _rejection(Reason(LIFE_OVER, f"{id} is from before {id.learner} rejoined"))
@@ -471,7 +471,7 @@ def _check_name(pass_: Pass, learner: str) -> None:
         raise Refusal(403, "name", text)
 
 
-def described_in(body: Commit, target: UploadTarget) -> PseudoGradient:
+def _pseudo_gradient_in(body: Commit, target: UploadTarget) -> PseudoGradient:
     """The pseudo-gradient in a commit. It has to match the one in the path."""
     try:
         pseudo_gradient = msgspec.json.decode(body.pseudo_gradient, type=PseudoGradient)

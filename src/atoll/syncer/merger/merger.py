@@ -73,7 +73,7 @@ R = TypeVar("R")
 
 
 @dataclass
-class _Held:
+class _UploadState:
     """What has arrived of one upload."""
 
     writer: TileWriter | None
@@ -112,10 +112,10 @@ class Merger:
         self._folding = thread_pool("fold", setup.num_threads)
         self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
-        self._uploads: dict[int, _Held] = {}
+        self._uploads: dict[int, _UploadState] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()
         """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
-        self._newest: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
+        self._recent_increments: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
         """The files of the newest increments. Every learner is about to download them."""
 
     def close(self) -> None:
@@ -132,7 +132,7 @@ class Merger:
 
     def has(self, upload: UploadId, tile: int) -> bool:
         """Whether a tile has arrived. A second copy must not take memory."""
-        return tile in self._held(upload).arrived
+        return tile in self._state_of(upload).arrived
 
     @contextmanager
     def receiving(
@@ -141,7 +141,7 @@ class Merger:
         """Memory for a tile to arrive in. `stop` is called if the upload is dropped meanwhile, or
         the same tile is sent again, so a slow sender can't hold more than the syncer has allowed.
         """
-        held = self._held(upload)
+        held = self._state_of(upload)
         with self._lock:
             earlier = held.stop_receiving.get(tile)
             held.stop_receiving[tile] = stop
@@ -159,14 +159,14 @@ class Merger:
 
     def keep(self, upload: UploadId, number: int, raw: Tensor, is_protected: bool) -> None:
         """Keep a tile that has arrived. Raises ValueError if it is malformed."""
-        held, tile = self._held(upload), self._tiles[upload.fragment][number]
+        held, tile = self._state_of(upload), self._tiles[upload.fragment][number]
         file = TileFile.read(raw, tile)
-        of_cuts = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
-        allowed = ["fp32", "bf16"] if upload.into else sorted(of_cuts)
+        uplink_allowed = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
+        allowed = ["fp32", "bf16"] if upload.into else sorted(uplink_allowed)
         if file.codec not in allowed:
             raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
         if held.writer is not None:
-            with _failures():
+            with _as_merger_failed():
                 if not file.is_finite():
                     held.is_finite = False
                 elif upload.number not in self._dropped:
@@ -183,7 +183,7 @@ class Merger:
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
         """See `MergerCalls`."""
-        held, mine = self._held(upload), self._own_tiles[upload.fragment]
+        held, mine = self._state_of(upload), self._own_tiles[upload.fragment]
 
         def missing() -> list[Tile]:
             arrived = held.arrived
@@ -199,9 +199,9 @@ class Merger:
                     self.keep(upload, tile.number, as_uint8(body), is_protected=True)
             delete_stored(self.blobs, [name])  # also a bad file, so that its name is free again
 
-        with _failures():
+        with _as_merger_failed():
             if files:
-                _side_by_side(self._readers, read, missing())
+                _parallel_map(self._readers, read, missing())
             with self._lock:
                 for number, digest in list(held.digests.items()):
                     if digest != digests[number]:  # damaged on the way
@@ -226,16 +226,16 @@ class Merger:
             self._dropped[upload] = None
             if len(self._dropped) > DROPPED_KEPT:
                 self._dropped.popitem(last=False)
-            held = self._uploads.pop(upload, None) or _Held(None)
+            held = self._uploads.pop(upload, None) or _UploadState(None)
             stops = list(held.stop_receiving.values())
         for stop in stops:
             stop()
 
-    def _held(self, upload: UploadId) -> _Held:
+    def _state_of(self, upload: UploadId) -> _UploadState:
         with self._lock:
             if upload.number in self._uploads:
                 return self._uploads[upload.number]
-            held = _Held(TileWriter(self.blobs, upload.into) if upload.into else None)
+            held = _UploadState(TileWriter(self.blobs, upload.into) if upload.into else None)
             if upload.number not in self._dropped:
                 self._uploads[upload.number] = held
             return held
@@ -252,18 +252,18 @@ class Merger:
 
         squares = [[fsum(upload[tile].squares) for upload in held] for tile in tiles]
         peaks = [[peak(upload[tile].file) for upload in held] for tile in tiles if sample is None]
-        return Measures(squares, _side_by_side(self._threads, compare, tiles), peaks)
+        return Measures(squares, _parallel_map(self._threads, compare, tiles), peaks)
 
     def merge(self, order: MergeOrder) -> Saved:
         """See `MergerCalls`."""
         writer = TileWriter(self.blobs, order.name)
-        self._newest.append(writer.increments)
+        self._recent_increments.append(writer.increments)
         groups = [
             list(tiles)
             for _, tiles in groupby(self._own_tiles[order.fragment], lambda tile: tile.group)
         ]
-        with _failures():
-            _side_by_side(
+        with _as_merger_failed():
+            _parallel_map(
                 self._threads, lambda tiles: self._merge_group(order, tiles, writer), groups
             )
             return writer.finish(self.number)
@@ -288,7 +288,7 @@ class Merger:
         for index, tile in enumerate(tiles):
             momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
             if not is_valid:
-                momentum[:] = self._rebuilt(order, tile)
+                momentum[:] = self._rebuild_momentum(order, tile)
             writer.increment(tile, merged.step_(index, momentum, outer, settings.downlink_codec))
             self._momentum.keep(fragment, tile, order.name)
 
@@ -301,9 +301,9 @@ class Merger:
             torch.get_num_threads()  # only this gives a new thread's BLAS the process's limit
             return product(part)
 
-        return _side_by_side(self._products, on_one_core, parts)
+        return _parallel_map(self._products, on_one_core, parts)
 
-    def _rebuilt(self, order: MergeOrder, tile: Tile) -> Tensor | float:
+    def _rebuild_momentum(self, order: MergeOrder, tile: Tile) -> Tensor | float:
         """An estimate of a tile's outer momentum, from its last increments."""
         reader, increments = self._reader(order.fragment), []
         for stored in order.chain.increments[-KEPT_INCREMENTS:]:
@@ -323,13 +323,13 @@ class Merger:
         def fold_tile(tile: Tile) -> None:
             writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
 
-        with _failures():
-            _side_by_side(self._folding, fold_tile, self._own_tiles[fragment])
+        with _as_merger_failed():
+            _parallel_map(self._folding, fold_tile, self._own_tiles[fragment])
             return writer.finish(self.number)
 
     def file(self, name: str) -> Body | None:
         """One of the run's files, for a reader. Raises StoreError."""
-        kept = next((files[name] for files in list(self._newest) if name in files), None)
+        kept = next((files[name] for files in list(self._recent_increments) if name in files), None)
         return self.blobs.get(name) if kept is None else kept.body
 
     def folded(self, order: SendFolded) -> TileFile:
@@ -338,7 +338,7 @@ class Merger:
         chain = Chain(full, tuple(increments))
         tile = self._tiles[order.fragment][order.tile]
         file = TileFile.empty(order.codec, tile.size)
-        with _failures():
+        with _as_merger_failed():
             values = self._reader(order.fragment).values(chain, tile)
         encode_range(file.codec, values, file.arrays, 0)
         return file
@@ -347,7 +347,7 @@ class Merger:
         return TileReader(self.blobs.get, self._tiles[fragment])
 
 
-def _side_by_side(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
+def _parallel_map(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Do the work for all items side by side. Even after an error, none is still under way."""
     if len(items) < 2:
         return [work(item) for item in items]
@@ -359,7 +359,7 @@ def _side_by_side(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Seque
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
+def _as_merger_failed() -> Iterator[None]:
     try:
         yield
     except MergeError as error:

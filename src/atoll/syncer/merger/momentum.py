@@ -37,7 +37,7 @@ class OuterMomentum:
     def __init__(self, memory_bytes: int, folder: str) -> None:
         self._free_bytes, self._folder = memory_bytes, folder or tempfile.gettempdir()
         self._labels: dict[tuple[int, int], str] = {}
-        self._homes: dict[tuple[int, int], Tensor | int] = {}
+        self._locations: dict[tuple[int, int], Tensor | int] = {}
         """Each tile's memory, or its offset in the file."""
         self._file: IO[bytes] | None = None
         self._file_bytes = 0
@@ -49,14 +49,14 @@ class OuterMomentum:
         key = (fragment, tile.number)
         is_valid = self._labels.pop(key, None) == label
         with self._lock:
-            if key not in self._homes:
-                self._homes[key] = self._new_home(tile)
-            home = self._homes[key]
-        if isinstance(home, Tensor):
-            return home, is_valid
+            if key not in self._locations:
+                self._locations[key] = self._allocate(tile)
+            location = self._locations[key]
+        if isinstance(location, Tensor):
+            return location, is_valid
         buffer = self._buffer(tile)
         try:
-            is_valid = is_valid and os.preadv(self._descriptor(), [buffer], home) == len(buffer)
+            is_valid = is_valid and os.preadv(self._descriptor(), [buffer], location) == len(buffer)
         except OSError as error:
             self._warn(error)
             is_valid = False
@@ -65,11 +65,11 @@ class OuterMomentum:
     def keep(self, fragment: int, tile: Tile, label: str) -> None:
         """Keep the state that this thread has taken, under a new label."""
         key = (fragment, tile.number)
-        home = self._homes[key]
-        if not isinstance(home, Tensor):
+        location = self._locations[key]
+        if not isinstance(location, Tensor):
             buffer = self._buffer(tile)
             try:
-                if os.pwrite(self._descriptor(), buffer, home) < len(buffer):
+                if os.pwrite(self._descriptor(), buffer, location) < len(buffer):
                     raise OSError("the disk is full")
             except OSError as error:
                 self._warn(error)
@@ -81,7 +81,7 @@ class OuterMomentum:
         if self._file is not None:
             self._file.close()
 
-    def _new_home(self, tile: Tile) -> Tensor | int:
+    def _allocate(self, tile: Tile) -> Tensor | int:
         if 2 * tile.size <= self._free_bytes:
             self._free_bytes -= 2 * tile.size
             return torch.frombuffer(mapped(2 * tile.size), dtype=torch.bfloat16)

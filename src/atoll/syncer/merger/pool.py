@@ -84,7 +84,7 @@ class MergerPool:
     def __init__(self, layout: Layout, options: PoolOptions) -> None:
         self._options, self._layout = options, layout
         self._closing, self._closed = threading.Event(), threading.Event()
-        self._answers: dict[int, str] = {}
+        self._ping_answers: dict[int, str] = {}
         """Each merger's last answer to a ping: why it is slow, if it is."""
         cores = machine.num_cores()
         num_own = num_processes(layout, options.num_learners, cores)
@@ -105,7 +105,7 @@ class MergerPool:
         ]
         self.mergers: Sequence[MergerHandle] = ()
         if not options.on_ray and not num_own:
-            self.mergers = [_Inside(setups[0], options)]
+            self.mergers = [_InProcessMerger(setups[0], options)]
             return
         if options.on_ray:
             from atoll.syncer.merger.on_ray import start_actors
@@ -118,8 +118,8 @@ class MergerPool:
     @property
     def warnings(self) -> list[str]:
         """Why mergers are slower than they could be. This doesn't block."""
-        answers = set(self._answers.copy().values())
-        if isinstance(self.mergers[0], _Inside):  # nobody pings that one
+        answers = set(self._ping_answers.copy().values())
+        if isinstance(self.mergers[0], _InProcessMerger):  # nobody pings that one
             answers = {self.mergers[0].merger.ping()}
         return sorted(answer for answer in answers if answer)
 
@@ -166,8 +166,8 @@ class MergerPool:
         no_products = [zeros] * len(uploads)
         products = [rows for measures in found for rows in measures.products] or [no_products]
         return Sums(
-            squares=_added(squares),
-            products=tuple(_added(rows) for rows in zip(*products, strict=True)),
+            squares=_column_sums(squares),
+            products=tuple(_column_sums(rows) for rows in zip(*products, strict=True)),
             peaks=tuple(max(of_tiles) for of_tiles in zip(*peaks, strict=True)),
             parameter_squares=chain.full.squares,
             # While work keeps its direction, each increment is lr times the momentum.
@@ -210,14 +210,14 @@ class MergerPool:
                 self._await_ping(number, ping)
 
     def _await_ping(self, number: int, ping: Future[Any]) -> None:
-        patience_s = SILENCE_S if number in self._answers else START_S
+        patience_s = SILENCE_S if number in self._ping_answers else START_S
         # Count our own waits, not the clock: the whole machine may have been frozen.
         silent_s = 0.0
         while not wait([ping], PING_S).done:
             silent_s += PING_S
             if silent_s >= patience_s:
                 raise MergerLost(f"merger {number} hasn't answered for {silent_s:.0f} s")
-        self._answers[number] = ping.result()
+        self._ping_answers[number] = ping.result()
 
     def _lost(self, error: Exception) -> None:
         """End the other mergers too, so that nobody waits for them."""
@@ -226,7 +226,7 @@ class MergerPool:
             self._stop()
 
 
-def _added(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
+def _column_sums(rows: Sequence[Sequence[float]]) -> tuple[float, ...]:
     """The sum of each column. It is rounded only once, so the order of the rows doesn't matter."""
     if len(rows) == 1:
         return tuple(rows[0])
@@ -240,7 +240,7 @@ def _sum(values: Sequence[float]) -> float:
         return float("nan")
 
 
-class _Inside:
+class _InProcessMerger:
     """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
 
     def __init__(self, setup: MergerSetup, options: PoolOptions) -> None:

@@ -152,13 +152,13 @@ class TileServer:
         """Serve a connection in a new thread."""
         client = _Client(sock, number, lane)
         thread = new_thread("serve", lambda: self._run(client), on_crash=self._on_bug)
-        self._enter(client, STRANGERS, MAX_NEW)
+        self._move_to_group(client, STRANGERS, MAX_NEW)
         with self._lock:
             self._threads[client] = thread
         try:
             thread.start()
         except RuntimeError:  # the system has no more threads
-            self._leave(client)
+            self._close_client(client)
 
     def close(self) -> None:
         """End all connections."""
@@ -169,7 +169,7 @@ class TileServer:
         for thread in threads.values():
             thread.join(HEAD_S)
 
-    def _enter(self, client: _Client, group: _Group | None, most: int) -> None:
+    def _move_to_group(self, client: _Client, group: _Group | None, limit: int) -> None:
         """Move a client to another group. If that is full, close its oldest connection: after a
         link failure, dead connections would otherwise lock a learner out.
         """
@@ -182,13 +182,13 @@ class TileServer:
             if group is not None:
                 members = self._groups.setdefault(group, {})
                 members[client] = None
-                if len(members) > most:
+                if len(members) > limit:
                     oldest = next(iter(members))
                     del members[oldest]
                     oldest.stop()
 
-    def _leave(self, client: _Client) -> None:
-        self._enter(client, None, 0)
+    def _close_client(self, client: _Client) -> None:
+        self._move_to_group(client, None, 0)
         with self._lock:
             del self._threads[client]
         client.sock.close()
@@ -206,7 +206,7 @@ class TileServer:
         except (OSError, h11.RemoteProtocolError, MergerLost, CancelledError) as error:
             log.debug("a connection for tiles has ended: %s", error)
         finally:
-            self._leave(client)
+            self._close_client(client)
 
     def _handle(self, client: _Client) -> bool:
         """Handle one request. Returns whether the connection can be used for another."""
@@ -214,7 +214,7 @@ class TileServer:
         permit = self._gate.admit(request).result()
         if permit.has_pass:
             group = _Group(permit.guest, client.lane) if permit.guest else None
-            self._enter(client, group, permit.max_connections)
+            self._move_to_group(client, group, permit.max_connections)
         action = permit.action
         if isinstance(action, Denied):
             self._refuse(client, action, permit)
