@@ -41,17 +41,22 @@ class Bill:
         if usage is None and self.has_earlier_run:
             usage = Usage(earlier.at, earlier.cost, earlier.price_per_hour, earlier.training_since)
         if usage is not None:
-            down_s = max(0.0, time.time() - usage.at)
-            self._base_cost = usage.cost + usage.price_per_hour * down_s / HOUR_S
-            self.per_hour = usage.price_per_hour
-            self._context.log.usage = usage
-            if not usage.price_per_hour:  # the run had ended
-                self._site_prices = {}
-            for name, site in last.sites.items():
-                if name in self._site_prices:
-                    self._site_costs[name] += site.price_per_hour * (time.time() - last.at) / HOUR_S
-            if usage.training_since is not None:  # the saved status may be damaged
-                driver.times.setdefault(TRAINING, usage.training_since)
+            self._resume_from(usage)
+
+    def _resume_from(self, usage: Usage) -> None:
+        """Continue from the saved total, and charge for the time in which no syncer was running."""
+        last = self._last
+        down_s = max(0.0, time.time() - usage.at)
+        self._base_cost = usage.cost + usage.price_per_hour * down_s / HOUR_S
+        self.per_hour = usage.price_per_hour
+        self._context.log.usage = usage
+        if not usage.price_per_hour:  # the run had ended
+            self._site_prices = {}
+        for name, site in last.sites.items():
+            if name in self._site_prices:
+                self._site_costs[name] += site.price_per_hour * (time.time() - last.at) / HOUR_S
+        if usage.training_since is not None:  # the saved status may be damaged
+            self._driver.times.setdefault(TRAINING, usage.training_since)
 
     @property
     def cost(self) -> float:
@@ -89,11 +94,10 @@ class Bill:
         sites = {}
         for name in sorted({*self._earlier.sites, *current}):
             before, now = self._earlier.sites.get(name, SiteAccount()), current.get(name)
+            work_per_s = now.timed_work / now.timed_s if now and now.timed_s else before.work_per_s
             sites[name] = SiteAccount(
                 work=before.work + (now.work if now else 0.0),
-                work_per_s=now.timed_work / now.timed_s
-                if now and now.timed_s
-                else before.work_per_s,
+                work_per_s=work_per_s,
                 cost=self._site_costs.get(name, 0.0),
                 price_per_hour=prices.get(name, 0.0),
             )

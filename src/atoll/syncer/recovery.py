@@ -69,15 +69,7 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     for note in recovered.notes:
         log.warning("%s", note)
     given, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
-    for name, value in given.numbers().items():
-        before = recovered.numbers.get(name)
-        if name == "merge" and before:
-            before = _comparable_merge_settings(before, value)
-        if before != value:
-            raise SyncerError(
-                f"{name} = {value}, but this run started with {before}: "
-                "set it back, or start a new run under another name"
-            )
+    _check_fixed_settings(given, recovered)
     if found is None:
         return None
     parameters = GlobalParameters(found.layout, given)
@@ -97,6 +89,19 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
         elif isinstance(fact, NewVersion):
             run.handle(ev.MergeRecovered(fact.merge, fact.stored.digest))
     return run
+
+
+def _check_fixed_settings(given: SyncerSettings, recovered: Recovered) -> None:
+    """Raise SyncerError if a setting that the log depends on has changed since the run began."""
+    for name, value in given.numbers().items():
+        before = recovered.numbers.get(name)
+        if name == "merge" and before:
+            before = _comparable_merge_settings(before, value)
+        if before != value:
+            raise SyncerError(
+                f"{name} = {value}, but this run started with {before}: "
+                "set it back, or start a new run under another name"
+            )
 
 
 def _comparable_merge_settings(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:

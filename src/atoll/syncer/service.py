@@ -271,10 +271,7 @@ class SyncerService:
         options, run = self.options, self.settings.run.run
         blobs = blobs_of(options.root, run, options.disk)
         check_run(blobs, run_id(options.secret))
-        if options.placement and documents.load(blobs, documents.PLACEMENT) not in (
-            b"",
-            options.placement.encode(),
-        ):
+        if _is_placed_elsewhere(blobs, options.placement):
             raise Fenced("`atoll up` has moved the run's syncer to another machine")
         if options.new:
             check_store(blobs)
@@ -399,6 +396,14 @@ class SyncerService:
         self._reception.close_all("the syncer is stopping")
         await runner.cleanup()
         await self._connections.break_off()
+
+
+def _is_placed_elsewhere(blobs: Blobs, placement: str) -> bool:
+    """Whether `atoll up` started this syncer, but has since chosen another placement."""
+    if not placement:
+        return False
+    current = documents.load(blobs, documents.PLACEMENT)
+    return current not in (b"", placement.encode())
 
 
 def _connect_to_ray(address: str, is_shared: bool) -> None:

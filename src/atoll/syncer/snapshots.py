@@ -40,6 +40,7 @@ from atoll.common.store.log.retention import (
     remove_unneeded,
 )
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
+from atoll.core.syncer.state import SyncerState
 from atoll.syncer.context import Context
 from atoll.syncer.merger import MergerFailed
 from atoll.syncer.merger.orders import FULL
@@ -128,20 +129,10 @@ class Snapshots:
     def reached(self, entry_id: EntryId) -> None:
         """The core has caught up with this entry: write a snapshot if one is due."""
         assert self._run is not None, "entries are only reported once the run has begun"
-        state, settings = self._run.state, self._context.settings
-        service, passed_s = settings.service, state.now_s - self._last_s
-        num_rounds = self._num_merges / len(state.fragments)
-        is_long = num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
-        length = state.workload.length.total(settings.run)
+        state = self._run.state
+        length = state.workload.length.total(self._context.settings.run)
         self._retention = Retention(self._retention.num_permanent, length)
-        is_due = (
-            num_rounds >= service.snapshot_every_merges / settings.protocol.P
-            or (self._num_merges > 0 and passed_s >= service.snapshot_every_s)
-            or (self._context.in_bucket and is_long)
-            or entry_id.entry >= self._last_entry + MAX_ENTRIES
-            or self._retention.mark(self._last_spent, state.spent) != ""
-            or (state.spent < self._last_spent and not self.trouble)  # after a rollback
-        )
+        is_due = self._is_due(state, entry_id)
         workers = self._context.workers
         if self._folded_capture is not None:
             workers.submit(workers.snapshot, self._write, self._folded_capture)
@@ -150,6 +141,28 @@ class Snapshots:
             self._under_way, self._num_merges = True, 0
             self._last_s, self._last_entry = state.now_s, entry_id.entry
             workers.submit(workers.snapshot, self._fold_all, self._capture(self._run, entry_id))
+
+    def _is_due(self, state: SyncerState, entry_id: EntryId) -> bool:
+        """Whether any of the reasons for a new snapshot applies."""
+        settings = self._context.settings
+        service, passed_s = settings.service, state.now_s - self._last_s
+        num_rounds = self._num_merges / len(state.fragments)
+        has_many_merges = num_rounds >= service.snapshot_every_merges / settings.protocol.P
+        has_old_merges = self._num_merges > 0 and passed_s >= service.snapshot_every_s
+        bucket_needs_copy = (
+            self._context.in_bucket and num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
+        )
+        is_log_long = entry_id.entry >= self._last_entry + MAX_ENTRIES
+        passed_milestone = self._retention.mark(self._last_spent, state.spent) != ""
+        was_rolled_back = state.spent < self._last_spent and not self.trouble
+        return (
+            has_many_merges
+            or has_old_merges
+            or bucket_needs_copy
+            or is_log_long
+            or passed_milestone
+            or was_rolled_back
+        )
 
     @property
     def _last_spent(self) -> int:

@@ -53,9 +53,8 @@ class OwnerWatch:
         except RunNotFound:
             return Turn(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
-            self._silent_since_s = (
-                self.clock()
-            )  # the syncer may be writing even though we can't read
+            # The syncer may be writing even though we can't read.
+            self._silent_since_s = self.clock()
             return Turn(WAIT, 0, f"can't read the run's log: {error}")
         return self._decide(now_s - self._silent_since_s)
 

@@ -151,9 +151,8 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
             hasher.update(b"".join(threads.map(_digest_of_slice, slices)))
         if not (values.is_floating_point() and len(values)):
             return hasher.hexdigest()
-        generator = random.Random(
-            repr(shape_of(tensor))
-        )  # only `random()` is the same in every Python
+        # Only `random()` gives the same numbers in every version of Python.
+        generator = random.Random(repr(shape_of(tensor)))
         places = [int(generator.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
         sample = values[[*places, -1]].tolist()  # added tokens are an embedding's last rows
         return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()

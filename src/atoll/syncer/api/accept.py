@@ -66,11 +66,10 @@ PEEK_BYTES = 2048
 TLS_HANDSHAKE = 22
 """The first byte of a TLS connection."""
 _LANE_NAME = LANE.format(lane="([0-9])").encode()
-_LANE_IN_TLS, _LANE_IN_HTTP = (
-    re.compile(b"\x0d" + _LANE_NAME),
-    re.compile(b"\\A[A-Z]+ /" + _LANE_NAME + b"/"),
-)
-"""In a TLS hello, the word follows its length. Without TLS, the first request's path has it."""
+_LANE_IN_TLS = re.compile(b"\x0d" + _LANE_NAME)
+"""Finds a lane's name in a TLS ClientHello, where a byte with the name's length precedes it."""
+_LANE_IN_HTTP = re.compile(b"\\A[A-Z]+ /" + _LANE_NAME + b"/")
+"""Without TLS, the lane's name is the first part of the first request's path."""
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -296,9 +295,8 @@ class Connections:
             for_strangers = max(MAX_NEW_FOR_STRANGERS, MIN_NEW_PER_STRANGER * num_hosts)
             limit = min(limit, for_strangers)
         share = limit // num_hosts
-        if (
-            len(self._unauthenticated) >= limit
-        ):  # addresses that came earlier still hold larger shares
+        # Addresses that came earlier still hold larger shares.
+        if len(self._unauthenticated) >= limit:
             share = min(share, FEW_NEW)
         if self._num_by_host[host] >= max(1, min(MAX_NEW, share)):
             return False

@@ -97,8 +97,13 @@ class UploadTarget:
     is_done: bool
 
     @property
+    def is_initial(self) -> bool:
+        """Whether this is version 0, rather than a pseudo-gradient."""
+        return self.id.number == 0
+
+    @property
     def path(self) -> str:
-        template = PSEUDO_GRADIENT if self.id.number else INITIAL
+        template = INITIAL if self.is_initial else PSEUDO_GRADIENT
         return template.format(id=self.id, fragment=self.fragment)
 
 
@@ -121,7 +126,7 @@ class TransferDesk:
             committed = await self.commit(call)
             return Result(body=msgspec.json.encode(committed))
 
-        paths = (f"{root}/{place}/{COMMIT}" for place in (PSEUDO_GRADIENT, INITIAL))
+        paths = (f"{root}/{upload}/{COMMIT}" for upload in (PSEUDO_GRADIENT, INITIAL))
         commits = (Command("POST", path, commit) for path in paths)
         return [Command("GET", f"{root}/{FRAGMENT}", self.chain), *commits]
 
@@ -141,7 +146,7 @@ class TransferDesk:
             return Committed()
         if len(body.tiles) != num_tiles:
             raise Refusal(422, "malformed", f"it has {num_tiles} tiles, not {len(body.tiles)}")
-        pseudo_gradient = _pseudo_gradient_in(body, target) if target.id.number else None
+        pseudo_gradient = None if target.is_initial else _pseudo_gradient_in(body, target)
         if pseudo_gradient is not None:
             self._check_tokens(pseudo_gradient, pass_)
         reserved = self._reserve(target, pass_)
@@ -255,19 +260,28 @@ class TransferDesk:
         """The upload that a path names, unless it can never be merged. The path of version 0 has no
         learner's name, so for that the `claimed` one is used.
         """
-        driver, fragment = self._driver, self._fragment(fragment_text)
+        fragment = self._fragment(fragment_text)
         if id_text is None:
-            if fragment in driver.open_run().parameters.chains:
-                return UploadTarget(PseudoGradientId("", 0, 0), fragment, "", is_done=True)
-            if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
-                id = PseudoGradientId("(version 0 from the operator)", 0, 0)
-                return UploadTarget(id, fragment, "", is_done=False)
-            initialiser = self._initialiser(claimed)
-            learner = initialiser.name
-            _check_name(pass_, learner)
-            self._reception.check_invite(learner, pass_)
-            id = PseudoGradientId(f"(version 0 from {learner})", initialiser.incarnation, 0)
-            return UploadTarget(id, fragment, learner, is_done=False)
+            return self._initial_target(pass_, claimed, fragment)
+        return self._pseudo_gradient_target(pass_, id_text, fragment)
+
+    def _initial_target(self, pass_: Pass, claimed: str, fragment: int) -> UploadTarget:
+        """The target for an upload of a fragment's initial weights (version 0)."""
+        if fragment in self._driver.open_run().parameters.chains:
+            return UploadTarget(PseudoGradientId("", 0, 0), fragment, "", is_done=True)
+        if pass_.allows(Role.OPERATOR) and not claimed:  # it continues an earlier run's model
+            id = PseudoGradientId("(version 0 from the operator)", 0, 0)
+            return UploadTarget(id, fragment, "", is_done=False)
+        initialiser = self._initialiser(claimed)
+        learner = initialiser.name
+        _check_name(pass_, learner)
+        self._reception.check_invite(learner, pass_)
+        id = PseudoGradientId(f"(version 0 from {learner})", initialiser.incarnation, 0)
+        return UploadTarget(id, fragment, learner, is_done=False)
+
+    def _pseudo_gradient_target(self, pass_: Pass, id_text: str, fragment: int) -> UploadTarget:
+        """The target for an upload of the pseudo-gradient whose ID is `id_text`."""
+        driver = self._driver
         match = _PSEUDO_GRADIENT.match(id_text)
         if match is None:
             raise Refusal(
@@ -323,7 +337,7 @@ class TransferDesk:
         reserved = uploads.find(key)
         if reserved is not None:
             return reserved
-        if not target.id.number:
+        if target.is_initial:
             return uploads.open(key, 0, into=self._context.log.new_name(target.fragment, 0, ALL))
         num_bytes = bytes_of(self._tiles(target.fragment), self._context.settings.uplink)
         try:
@@ -422,7 +436,7 @@ class TransferDesk:
             raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
         length = request.headers.get("content-length")
         sizes = [tile.file_bytes(codec) for codec in uplink_codecs(self._context.settings.uplink)]
-        if not target.id.number:
+        if target.is_initial:
             sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
         if length is None:
             raise Refusal(411, "length", "the Content-Length header is missing")

@@ -202,10 +202,7 @@ class Merger:
         with _as_merger_failed():
             if files:
                 _parallel_map(self._readers, read, missing())
-            with self._lock:
-                for number, digest in list(held.digests.items()):
-                    if digest != digests[number]:  # damaged on the way
-                        del held.digests[number], held.tiles[number]
+            self._drop_damaged_tiles(held, digests)
             if not held.is_finite:
                 return Checked(is_finite=False)
             absent = missing()
@@ -219,6 +216,13 @@ class Merger:
         if any(digests[number] != digest for number, digest in saved.tiles.items()):
             raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
         return Checked(saved=saved)
+
+    def _drop_damaged_tiles(self, held: _UploadState, digests: tuple[str, ...]) -> None:
+        """Forget the tiles that don't match the commit's digests, so that they are sent again."""
+        with self._lock:
+            for number, digest in list(held.digests.items()):
+                if digest != digests[number]:
+                    del held.digests[number], held.tiles[number]
 
     def drop(self, upload: int) -> None:
         """See `MergerCalls`."""

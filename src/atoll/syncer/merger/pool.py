@@ -87,8 +87,8 @@ class MergerPool:
         self._ping_answers: dict[int, str] = {}
         """Each merger's last answer to a ping: why it is slow, if it is."""
         cores = machine.num_cores()
-        num_own = num_processes(layout, options.num_learners, cores)
-        num_mergers = num_own or 1
+        num_children = num_processes(layout, options.num_learners, cores)
+        num_mergers = num_children or 1
         setups = [
             MergerSetup(
                 layout=layout.to_dict(),
@@ -104,7 +104,7 @@ class MergerPool:
             for number in range(num_mergers)
         ]
         self.mergers: Sequence[MergerHandle] = ()
-        if not options.on_ray and not num_own:
+        if not options.on_ray and not num_children:
             self.mergers = [_InProcessMerger(setups[0], options)]
             return
         if options.on_ray:
