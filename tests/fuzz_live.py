@@ -227,7 +227,7 @@ class Attack:
             "step": lambda: self._number(),
             "tokens": lambda: self._number(),
             "step_s": lambda: self._number(TIMES),
-            "figures": lambda: {"loss": self._number(TIMES), "x": self._number(TIMES)},
+            "metrics": lambda: {"loss": self._number(TIMES), "x": self._number(TIMES)},
             "step_age_s": lambda: self._number(TIMES),
             "fetch_s": lambda: self._number(TIMES),
             "busy": lambda: dice.choice(ODD),

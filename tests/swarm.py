@@ -294,7 +294,7 @@ class OwnData(Payload):
         job = Job(Data(num_rows=self.sizes.get(data, 0), digest=data))
         return Plan.of(job) if self.has_plans else None
 
-    def figures(self, learner: str) -> dict[str, float]:
+    def metrics(self, learner: str) -> dict[str, float]:
         is_high = self.sign == "loss" and learner == self.trusted[-1]
         return {"loss": self.dice.gauss(4.0 if is_high else 0.5, 0.1)}
 

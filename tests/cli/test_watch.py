@@ -211,7 +211,7 @@ def finished(tmp_path: Path) -> RunFolder:
     return folder
 
 
-def test_page_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):
+def test_dashboard_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):
     folder, opened = RunFolder(tmp_path / "reef"), []
     (tmp_path / "shared").mkdir()
     assert command("init", folder.root, "--at", tmp_path / "shared") == 0
@@ -219,8 +219,8 @@ def test_page_of_a_run_in_a_store_opens_from_an_invite(tmp_path, monkeypatch):
     monkeypatch.setattr("webbrowser.open", opened.append)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert watch(folder.invite, "--open", "--once") == 1
-    (page,) = tmp_path.rglob("page.html")
-    assert opened == [page.resolve().as_uri()]
+    (dashboard,) = tmp_path.rglob("page.html")
+    assert opened == [dashboard.resolve().as_uri()]
 
 
 def test_ended_run_in_a_store_is_shown_from_its_invite(tmp_path):

@@ -109,9 +109,9 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
     assert verdict["ok"] and len(verdict["checks"]) == 10  # type: ignore[arg-type]
     past = load_history(RunFolder(run_dir).blobs())
     assert past.status["health"]["state"] == "finished"
-    assert past.figures[-1].merged == report["tokens_merged"]
-    assert past.figures[-1].bytes_in == pytest.approx(report["bytes_up"], rel=0.1)
-    assert past.figures[-1].held_out == pytest.approx(report["loss_last"], abs=1e-4)
+    assert past.points[-1].merged == report["tokens_merged"]
+    assert past.points[-1].bytes_in == pytest.approx(report["bytes_up"], rel=0.1)
+    assert past.points[-1].held_out == pytest.approx(report["loss_last"], abs=1e-4)
     assert processes_of(run_dir) == []
 
 

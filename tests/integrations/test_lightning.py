@@ -68,7 +68,7 @@ def test_manual_optimization_counts_one_step_per_turn(
     fit(ByHand(), syncer, tmp_path)
     told = syncer.reports()[-1]
     assert (told.step, told.tokens) == (3, 12)
-    assert told.figures == {"accuracy": 0.5}, "what the module logs"
+    assert told.metrics == {"accuracy": 0.5}, "what the module logs"
 
 
 class Gan(ByHand):

@@ -131,7 +131,7 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
     trainer.train()
     assert callback.learner._counters.step == 4
     assert "the best merged model, from" in caplog.text
-    assert {*syncer.reports()[-1].figures} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
+    assert {*syncer.reports()[-1].metrics} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
     assert "the Trainer stopped after 4 steps" in caplog.text
     merged = [syncer.chains[fragment].published.values for fragment in range(len(syncer.chains))]
     assert all(map(torch.equal, flats(model), merged)), (

@@ -99,7 +99,7 @@ class Run:
 
     def held_out(self, name: str) -> list[float]:
         """A site's held-out losses, as the syncer has saved them for the page."""
-        samples = load_history(self.folder.blobs()).figures
+        samples = load_history(self.folder.blobs()).points
         losses = (each.sites.get(name, (None, None))[1] for each in samples)
         return [*dict.fromkeys(each for each in losses if each is not None)]
 

@@ -197,8 +197,8 @@ def test_strangers_files_survive_in_every_folder_of_a_run(store: tuple[str, ...]
     assert command("down", "runs/reef") == 0
     assert files_in(Path("runs")) | files_in(Path("shared")) == planted
     assert "here joined run" in Path("reef-output/here.log").read_text()
-    page = Path("reef-output/page.html").read_text()
-    outputs = json.loads(page.partition('id="outputs">')[2].partition("</script>")[0])
+    dashboard = Path("reef-output/page.html").read_text()
+    outputs = json.loads(dashboard.partition('id="outputs">')[2].partition("</script>")[0])
     assert outputs["here"]["command"] == "python train.py"
     assert "processes: 1" in outputs["here"]["last_lines"]
 

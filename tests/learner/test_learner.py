@@ -25,7 +25,7 @@ import atoll
 from atoll.common.links import LinkBrokenError
 from atoll.common.links.packets import Counted
 from atoll.common.protocol.invite import write_invite
-from atoll.common.protocol.limits import MAX_FIGURES
+from atoll.common.protocol.limits import MAX_METRICS
 from atoll.core.messages import FragmentNews
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import TRAINING
@@ -385,7 +385,7 @@ def test_only_finite_scalar_losses_are_reported(
     losses: list[Any] = [2.5, torch.tensor(1.5), torch.tensor(1e30), math.nan, torch.ones(3), None]
 
     def told() -> list[float | None]:
-        return [report.figures.get("loss") for report in syncer.reports()]
+        return [report.metrics.get("loss") for report in syncer.reports()]
 
     for number, loss in enumerate(losses):
         learner.step(tokens=10, loss=loss)
@@ -393,13 +393,13 @@ def test_only_finite_scalar_losses_are_reported(
     assert told() == [2.5, 1.5, pytest.approx(1e30), None, None, None]
 
 
-def test_own_figures_are_reported_with_the_next_step(
+def test_own_metrics_are_reported_with_the_next_step(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], caplog: pytest.LogCaptureFixture
 ) -> None:
     syncer, _, learner = joined
 
     def told() -> list[dict[str, float]]:
-        return [report.figures for report in syncer.reports()]
+        return [report.metrics for report in syncer.reports()]
 
     learner.show(grad_norm=torch.tensor(0.5, requires_grad=True), broken=math.inf)
     learner.step(tokens=10, loss=2.5)
@@ -409,12 +409,12 @@ def test_own_figures_are_reported_with_the_next_step(
     learner.step(tokens=torch.tensor(10))
     syncer.wait(lambda: len(told()) == 2)
     for _ in range(2):
-        learner.show(**{f"many_{number}": number for number in range(MAX_FIGURES)})
+        learner.show(**{f"many_{number}": number for number in range(MAX_METRICS)})
     learner.step(tokens=10)
     syncer.wait(lambda: len(told()) == 3)
     first = {"grad_norm": 0.5, "loss": 2.5}
     assert told()[:2] == [first, {**first, "rewards/mean": 1.0, "peak_GiB": 1.0}]
-    assert len(told()[2]) == MAX_FIGURES - 1, "broken is none that can be told"
+    assert len(told()[2]) == MAX_METRICS - 1, "broken is none that can be told"
     assert caplog.text.count("can't show the metric") == 7, "once for each name"
 
 

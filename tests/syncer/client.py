@@ -52,7 +52,7 @@ def authorization(role: Role = Role.LEARNER, name: str = "*", tokens: int = 0) -
     return issue(SECRET, name, role, tokens=tokens).authorization
 
 
-ROOT = f"/atoll/v11/{RUN}"
+ROOT = f"/atoll/v12/{RUN}"
 LANE = "/atoll-tiles-0"
 DEADLINE_S = 20.0
 
@@ -371,7 +371,7 @@ class Client:
         for _ in range(steps):
             self.step += 1
             self.tokens += tokens
-            self.say(step=self.step, tokens=self.tokens, step_s=step_s, figures={"loss": 2.5})
+            self.say(step=self.step, tokens=self.tokens, step_s=step_s, metrics={"loss": 2.5})
 
     def announce(self, pseudo_gradient: PseudoGradient) -> None:
         """Say that a pseudo-gradient is being uploaded. A real learner lists only a few."""

@@ -93,7 +93,7 @@ def test_syncer_stops_if_it_can_no_longer_enforce_its_limits(tmp_path: Path) -> 
         assert service.wait(5)
 
 
-def test_limits_hold_after_an_error_in_the_pages_history(
+def test_limits_hold_after_an_error_in_the_dashboards_history(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with serving(tmp_path, settings_of(max_hours=1.0, upload_idle_s=0.5), new=True) as service:

@@ -415,8 +415,8 @@ def show_run(
     """Show a run until it ends. Once `to_open` has a page, open that in a browser."""
     with _stopped_by_sigterm(), closing(updates), RunDisplay() as display:
         for progress in updates:
-            if to_open is not None and to_open.page:
-                webbrowser.open(to_open.page)
+            if to_open is not None and to_open.dashboard:
+                webbrowser.open(to_open.dashboard)
                 to_open = None
             display.show(progress)
             if as_json:

@@ -33,7 +33,7 @@ from atoll.cli.summary import has_verdict, is_over, summary
 from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import saved
 from atoll.common.observe.status import Status
-from atoll.common.watcher import Poll, Watcher, history_of, page_address
+from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, watcher_at
 from atoll.launcher.overview import looking_at
@@ -69,10 +69,10 @@ def watch(
             watcher = watcher_at(run)
             ask, first = watcher.poll, watcher.poll()
         if save is not None:
-            save_page(watcher, save)
+            save_dashboard(watcher, save)
             return
         if opens:
-            open_page(watcher, run)
+            open_dashboard(watcher, run)
         polls = islice(_polls(first, ask, max(0.1, every_s)), 1 if once else None)
         _show(polls, watcher.invite.run, run, once, as_json)
 
@@ -110,22 +110,22 @@ def _polls(poll: Poll, ask: Callable[[], Poll], every_s: float) -> Iterator[Poll
         yield poll
 
 
-def save_page(watcher: Watcher, file: Path) -> None:
+def save_dashboard(watcher: Watcher, file: Path) -> None:
     """Save the run's page as one HTML file, with the current data in it."""
-    page = saved(history_of(watcher))
+    html = saved(history_of(watcher))
     try:
-        file.write_text(page, encoding="utf-8")
+        file.write_text(html, encoding="utf-8")
     except OSError as error:
         raise SettingsError(f"can't write the page: {error}; use another --save") from error
 
 
-def open_page(watcher: Watcher, run: Path) -> None:
+def open_dashboard(watcher: Watcher, run: Path) -> None:
     """Open the run's page in a browser: the live one if possible, otherwise a saved copy."""
-    address = page_address(watcher.invite)
+    address = dashboard_address(watcher.invite)
     if not (address and watcher.poll().answers):
         # `run` may also be an invite or a bucket.
         file = (run if run.is_dir() else Path(mkdtemp(prefix="atoll-"))) / "page.html"
-        save_page(watcher, file)
+        save_dashboard(watcher, file)
         address = file.resolve().as_uri()
     if not webbrowser.open(address):
         print(f"can't open a browser here; the page is at {address}", file=sys.stderr)

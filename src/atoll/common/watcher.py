@@ -162,7 +162,7 @@ class Watcher:
         return Poll(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
 
 
-def page_address(invite: Invite) -> str:
+def dashboard_address(invite: Invite) -> str:
     """The URL of the run's page. With TLS, it includes a read-only pass. A run in a store has no
     URL, because its syncer isn't reachable from other machines.
     """

@@ -15,7 +15,7 @@ optimizers, such as a GAN."""
 NOT_NEW = (FINE_TUNE, UNCHECKED, REWARDS)
 NO_LIMIT = 1e18
 RATE = "learning_rate"
-"""The figure in which a loop reports its schedule's rate."""
+"""The metric in which a loop reports its schedule's rate."""
 OUTER_MOMENTUM = 0.3
 MOST_SITES_WITHOUT_MOMENTUM = 2
 """Momentum lengthens every merge, also if the rate is already as high as the model tolerates. Two

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from atoll.common.observe.dashboard.history import Sample, load_history
+from atoll.common.observe.dashboard.history import Point, load_history
 from atoll.common.observe.held_out import is_ruined
 from atoll.common.observe.tape.read import Tapes
 from atoll.common.observe.tape.verify import LEDGER, verify
@@ -109,7 +109,7 @@ def build_report(
 ) -> Report:
     """Collect all figures, and verify the tapes."""
     past = load_history(folder.blobs())
-    status, last = past.status, past.figures[-1] if past.figures else Sample(past.at)
+    status, last = past.status, past.points[-1] if past.points else Point(past.at)
     learners, trained = file.local.learners, last.trained
     verdict = verify(folder.tapes)
     steps = trained // file.train.step_tokens

@@ -220,8 +220,8 @@ class AtollCallback(TrainerCallback):
         if self._site.has_joined:  # the Trainer may evaluate before it trains
             # The page only has room for a few metrics, so the most important ones come first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
-            figures = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
-            self.learner.show(**figures)
+            metrics = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
+            self.learner.show(**metrics)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, *_: object, **__: object

@@ -52,10 +52,10 @@ class Progress:
         return self.status.get("health", {})
 
     def sites_mean(self, *names: str) -> float | None:
-        """The mean of a figure that sites report under one of these names, such as their loss."""
+        """The mean of a metric that sites report under one of these names, such as their loss."""
         sites = self.status.get("learners", {}).values()
-        figures = [site.get("figures", {}) for site in sites if site.get("state") != AWAY]
-        values = [own[name] for own in figures for name in names if name in own]
+        metrics = [site.get("figures", {}) for site in sites if site.get("state") != AWAY]
+        values = [own[name] for own in metrics for name in names if name in own]
         return sum(values) / len(values) if values else None
 
     @property

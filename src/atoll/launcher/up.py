@@ -28,7 +28,7 @@ from atoll.common.watcher import (
     Watcher,
     ask_to_retire,
     ask_to_revoke,
-    page_address,
+    dashboard_address,
     tell_done,
     tell_given_up,
     tell_sites,
@@ -77,7 +77,7 @@ class Launch:
         self.places = Places(wanted.file.name, wanted.folder)
         self.progress = Progress()
         self.began_s = time.monotonic()
-        self.page = ""
+        self.dashboard = ""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
         self._preparation = Preparation(wanted, self.places, self.core, self.say)
@@ -246,11 +246,11 @@ class Launch:
                 f"{syncer.port}: end that run{other_fix}"
             ) from error
         self.folder.has_run.touch()
-        self.page = "" if self.core.has_ended else page_address(invite)
-        if self.page:
+        self.dashboard = "" if self.core.has_ended else dashboard_address(invite)
+        if self.dashboard:
             # With TLS the address contains a pass, which mustn't end up in a log.
             run = self.name if self.folder.root.parent == RUNS else self.folder.root
-            how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {self.page}"
+            how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {self.dashboard}"
             self.say("run", f"can be viewed {how}")
 
     def _take_back(self) -> Iterator[Progress]:

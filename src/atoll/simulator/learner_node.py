@@ -315,9 +315,9 @@ class LearnerNode:
         self._make_ready(MAX_BUFFERS - num_in_use)
         steps_ahead = 0 if self.has_stopped else 1 if is_alone else 2
         counts = (self.step, self._agreed_tokens, self.step_s)
-        figures = self.world.payload.figures(self.name)
+        metrics = self.world.payload.metrics(self.name)
         data = (*self._leases_held(), self.world.payload.received(self.name))
-        self.tell(ev.Boundary(*counts, cuts, installs, figures, steps_ahead, *data))
+        self.tell(ev.Boundary(*counts, cuts, installs, metrics, steps_ahead, *data))
 
     def _leases_held(self) -> tuple[int, int]:
         """The lease that it reads, and how many more it wants."""

@@ -34,7 +34,7 @@ class Payload:
         """Do an optimizer step. Returns its number of tokens."""
         return self.tokens_per_step
 
-    def figures(self, learner: str) -> dict[str, float]:
+    def metrics(self, learner: str) -> dict[str, float]:
         """What the loop reports about its last step, such as the loss."""
         return {}
 

@@ -68,7 +68,7 @@ class Scripts(Payload):
         slicer = Slicer(self.plans[learner].job, lambda: self.run[learner].core.state.run)
         self._readers[learner] = slicer, slicer.epoch(Hand(self, self, 10**6, 32, 0), 0)
 
-    def figures(self, learner: str) -> dict[str, float]:
+    def metrics(self, learner: str) -> dict[str, float]:
         return {RATE: 1 - self.run[learner].step / NUM_STEPS}
 
     def received(self, learner: str) -> Received:

@@ -42,7 +42,7 @@ class Loops(Payload):
     def step(self, learner: str) -> int:
         return self.batches.get(learner, 100)
 
-    def figures(self, learner: str) -> dict[str, float]:
+    def metrics(self, learner: str) -> dict[str, float]:
         return {"loss": self.loss(learner)} if self.loss else {}
 
     def install(self, learner: str, order: fx.InstallOrder) -> None:

@@ -32,8 +32,8 @@ class HeldOutWatch:
     def warnings(self, status: Status) -> list[str]:
         """At most one. Its words stay the same until that site's loss has fallen again."""
         for name, learner in status["learners"].items():
-            figures = learner["figures"]
-            for loss in [figures[key] for key in HELD_OUT if key in figures][:1]:
+            metrics = learner["figures"]
+            for loss in [metrics[key] for key in HELD_OUT if key in metrics][:1]:
                 best = self._best[name] = min(loss, self._best.get(name, loss))
                 if is_ruined(loss, best):
                     risen = f"the held-out loss at {name} has risen from {best:.3g} to {loss:.3g}"

@@ -94,11 +94,11 @@ class StatusCollector(Collector):
     def _learners(self) -> Iterator[Metric]:
         step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])
         step_time = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
-        text = "Loss, and figures from learner.show"
+        text = "Loss, and metrics from learner.show"
         shown = GaugeMetricFamily("atoll_learner_figure", text, labels=["learner", "figure"])
         for name, learner in self._status.get("learners", {}).items():
             step.add_metric([name], learner["step"])
             step_time.add_metric([name], learner["step_s"])
-            for figure, value in learner["figures"].items():
-                shown.add_metric([name, figure], value)
+            for metric, value in learner["figures"].items():
+                shown.add_metric([name, metric], value)
         yield from (step, step_time, shown)

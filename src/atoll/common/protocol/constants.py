@@ -10,7 +10,7 @@ import msgspec
 
 from atoll.common.protocol import WireError
 
-PROTOCOL = 11
+PROTOCOL = 12
 """The protocol version. Increment it if an older learner or syncer would no longer work."""
 FORMAT = 16
 """The version of all files that Atoll reads back: invites, tapes, a run's log. Increment it if an

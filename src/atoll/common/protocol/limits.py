@@ -18,8 +18,8 @@ LARGEST = (1 << 53) - 1
 """The largest integer that every JSON parser can represent exactly."""
 LONGEST_TEXT, LONGEST_REMARK = 2000, 400
 MAX_ITEMS = 1 << 16
-MAX_FIGURES = 32
-"""How many figures (values such as the loss) a training loop may report."""
+MAX_METRICS = 32
+"""How many metrics (values such as the loss) a training loop may report."""
 
 Limit = Callable[[Any], object]
 
@@ -32,17 +32,17 @@ def _text(longest: int) -> Limit:
     return lambda value: len(value) <= longest
 
 
-def figure_name(name: str) -> str:
-    """A valid name for a figure: `memory (GiB)` becomes `memory_GiB`."""
+def metric_name(name: str) -> str:
+    """A valid name for a metric: `memory (GiB)` becomes `memory_GiB`."""
     return "_".join(re.findall(r"[A-Za-z0-9_./-]+", name))[-64:] or "_"
 
 
 _is_finite = _from(-sys.float_info.max, sys.float_info.max)
 
 
-def _are_figures(value: dict[str, float]) -> bool:
-    named = all(figure_name(name) == name for name in value)
-    return len(value) <= MAX_FIGURES and named and all(map(_is_finite, value.values()))
+def _are_metrics(value: dict[str, float]) -> bool:
+    named = all(metric_name(name) == name for name in value)
+    return len(value) <= MAX_METRICS and named and all(map(_is_finite, value.values()))
 
 
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
@@ -74,7 +74,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("batch", "reading", "checksum"), _CODE.fullmatch),
     "accumulation": _from(1, LARGEST),
     "division": _from(1, LARGEST_FACTOR**2),
-    "figures": _are_figures,
+    "metrics": _are_metrics,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}
 """Human-readable fields. The sender truncates them to these lengths to avoid a refusal."""

@@ -310,7 +310,7 @@ class LearnerCore:
             step=state.steps,
             tokens=state.tokens,
             step_s=min(state.loop.step_s, LONGEST_S),
-            figures=state.loop.figures,
+            metrics=state.loop.metrics,
             step_age_s=state.now_s - state.stepped_s if state.steps else 0.0,
             fetch_s=min(state.fetch_s, LONGEST_S),
             busy=state.busy,

@@ -499,13 +499,13 @@ def rate_limit(
     if not _is_late(state, run, member):
         return NO_LIMIT
     if leaders := _whole(state):
-        rates = [leader.said.figures.get(RATE, NO_LIMIT) for leader in leaders]
+        rates = [leader.said.metrics.get(RATE, NO_LIMIT) for leader in leaders]
         return min(NO_LIMIT, max([0.0, *rates]))
     # It will be stopped before its own schedule has decayed, so decay it with the work left.
     number = state.sites[member.name].seat
     whole = due_of(state, settings, run, number) * state.life_of(member).part.size
     share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
-    rate = member.said.figures.get(RATE)
+    rate = member.said.metrics.get(RATE)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 
 

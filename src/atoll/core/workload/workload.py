@@ -150,10 +150,10 @@ class JobWorkload:
         if said.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
             site.timed_s += num_steps * said.step_s
-        if "loss" in said.figures:
-            site.losses.add(said.figures["loss"])
+        if "loss" in said.metrics:
+            site.losses.add(said.metrics["loss"])
             if shares.is_open(state, self.run):
-                site.signs.add_loss(said.figures["loss"], state.lowest_loss)
+                site.signs.add_loss(said.metrics["loss"], state.lowest_loss)
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
         progress.set_unmerged(self.state, self.run, member, amounts)

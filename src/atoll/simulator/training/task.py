@@ -150,7 +150,7 @@ class Loop:
         return rows
 
     def step(self, rows: Tensor, progress: float) -> dict[str, float]:
-        """Train on these rows, at this point of the schedule. Returns the step's figures."""
+        """Train on these rows, at this point of the schedule. Returns the step's metrics."""
         task, batch = self._task, self._task.batch_of(rows)
         if task.schedule is not None:
             for group, peak in self._peaks:

@@ -58,7 +58,7 @@ class SiteProcess:
     tensors: dict[str, Tensor]
     progress: float = 0.0
     budget: int = 0
-    figures: dict[str, float] = field(default_factory=dict)
+    metrics: dict[str, float] = field(default_factory=dict)
     bases: dict[int, Tensor] = field(default_factory=dict)
     """The version of each fragment that it has installed last."""
     fetched: dict[tuple[int, int], Tensor] = field(default_factory=dict)
@@ -156,18 +156,18 @@ class RunTensors(Payload):
         process.progress, process.budget = max(before, (known.done + own) / (1 + own)), known.budget
         rows = self.script.rows(learner, process.loop, self._sites[learner])
         progress = (node.step + 0.5) / own_steps if own_steps else process.progress
-        process.figures = process.loop.step(rows, progress)
+        process.metrics = process.loop.step(rows, progress)
         node.spec = replace(node.spec, step_s=self.step_s(learner, len(rows)))
         if own_steps:
-            process.figures[RATE] = rate_of(process.loop.optimizers[0])
+            process.metrics[RATE] = rate_of(process.loop.optimizers[0])
         if node.step + 1 == own_steps:
             self.world.clock.after(0.0, node.finish)
         self.steps[learner] += 1
         self.num_rows += len(rows)
         return len(rows)
 
-    def figures(self, learner: str) -> dict[str, float]:
-        return self._processes[learner].figures
+    def metrics(self, learner: str) -> dict[str, float]:
+        return self._processes[learner].metrics
 
     def received(self, learner: str) -> Received:
         return self.script.received(learner)

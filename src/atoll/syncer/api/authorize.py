@@ -26,7 +26,7 @@ from atoll.syncer.api.commands import Call, Command, PassChecks, Result, pass_in
 from atoll.syncer.context import Context
 
 HEALTH = "/healthz"
-PAGE = "/"
+DASHBOARD = "/"
 PASS = web.RequestKey("pass", Pass)
 """The pass that came with the request."""
 ALLOWANCE = web.RequestKey("allowance", Allowance)
@@ -99,7 +99,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
         try:
             if is_local:
                 connections.admit(request.protocol)
-            if request.path in (HEALTH, PAGE) or (is_local and _is_own_page(request)):
+            if request.path in (HEALTH, DASHBOARD) or (is_local and _is_own_dashboard(request)):
                 request[PASS] = observer_pass
                 handler_of(request).set_quota(HEAD_BYTES)  # for the page's next request
             else:
@@ -121,7 +121,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
     return middleware
 
 
-def _is_own_page(request: web.Request) -> bool:
+def _is_own_dashboard(request: web.Request) -> bool:
     """Whether this is a history request from the run's page, opened on this machine. The host has
     to be a loopback name, because another website could point its domain here (DNS rebinding).
     """

@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from atoll.common.observe.dashboard import document as page_document
+from atoll.common.observe.dashboard import document as dashboard_document
 from atoll.common.observe.dashboard.history import History
 from atoll.common.observe.metrics import StatusCollector
 from atoll.common.observe.status import Status
@@ -48,7 +48,7 @@ from atoll.core.ids import is_name
 from atoll.core.reasons import Reason
 from atoll.core.troubles import ANOTHER_MODEL
 from atoll.syncer import Refusal
-from atoll.syncer.api.authorize import HEALTH, PAGE
+from atoll.syncer.api.authorize import DASHBOARD, HEALTH
 from atoll.syncer.api.commands import Call, Command, Result
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.model_files import SavedFiles
@@ -103,7 +103,7 @@ class Handlers:
         return [
             web.get(HEALTH, self.health),
             web.get("/metrics", self.metrics),
-            web.get(PAGE, self.page),
+            web.get(DASHBOARD, self.dashboard),
         ]
 
     def commands(self, root: str) -> list[Command]:
@@ -145,9 +145,9 @@ class Handlers:
             self._collecting = self._control.ask(self._board.status)
         return await asyncio.shield(asyncio.wrap_future(self._collecting))
 
-    async def page(self, _: web.Request) -> web.Response:
+    async def dashboard(self, _: web.Request) -> web.Response:
         """The run's page. It fetches its data from `history`."""
-        document = page_document()
+        document = dashboard_document()
         response = web.Response(text=document.html, content_type="text/html")
         response.headers["Content-Security-Policy"] = document.policy
         response.headers["X-Content-Type-Options"] = "nosniff"

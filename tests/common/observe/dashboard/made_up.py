@@ -1,4 +1,4 @@
-"""Made-up statuses of a run with any number of learners, to test its page."""
+"""Made-up statuses of a run with any number of learners, to test its dashboard."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def ticking(step_s: int = 1) -> AbstractContextManager[Mock]:
 
 
 def history_of(directory: Path, num_islands: int, seconds: int) -> Past:
-    """The history of such a run, as the page gets it."""
+    """The history of such a run, as the dashboard gets it."""
     history = History(FolderBlobs(directory))
     history.held_out = 3.4
     with ticking():

@@ -1,4 +1,4 @@
-"""The page's HTML: it loads nothing else, and texts of a run can't change it."""
+"""The dashboard's HTML: it loads nothing else, and texts of a run can't change it."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from atoll.common.observe.dashboard import document, saved
 from common.observe.dashboard.made_up import history_of
 
 
-def test_page_is_small_and_loads_nothing_else() -> None:
-    page = document()
-    assert not re.findall(r'<link rel="stylesheet"|<script[^>]+src=|@import|url\(', page.html)
-    assert len(page.html.encode()) < 150_000
-    assert "unsafe" not in page.policy
-    assert page.policy.count("sha256-") == 4
+def test_dashboard_is_small_and_loads_nothing_else() -> None:
+    dashboard = document()
+    assert not re.findall(r'<link rel="stylesheet"|<script[^>]+src=|@import|url\(', dashboard.html)
+    assert len(dashboard.html.encode()) < 150_000
+    assert "unsafe" not in dashboard.policy
+    assert dashboard.policy.count("sha256-") == 4
 
 
-def test_text_of_a_learner_cannot_break_a_saved_page(tmp_path: Path) -> None:
+def test_text_of_a_learner_cannot_break_a_saved_dashboard(tmp_path: Path) -> None:
     past = history_of(tmp_path, 1, 2)
     hostile = "</script><script>alert(1)</script><!--"
     past.status["learners"]["island-0"]["process"] = hostile

@@ -1,4 +1,4 @@
-"""The history for the page: events, figures and what learners were doing."""
+"""The history for the dashboard: events, figures and what learners were doing."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from atoll.common.observe.dashboard.history import (
-    MAX_FIGURES,
-    RECENT_FIGURES,
+    MAX_POINTS,
+    RECENT_POINTS,
     History,
     load_history,
 )
@@ -64,7 +64,7 @@ def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str)
             }
             of_run = {"trained": 1010 * second + 1, "merged": speeds[merged] * second}
             history.add(last | of_run | {"learners": learners})
-    figures = history.past.figures[-1]
+    figures = history.past.points[-1]
     assert figures.merged_s / figures.asked_s == pytest.approx(0.5)
 
 
@@ -74,11 +74,11 @@ def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
     with ticking():
         for _ in range(6000):
             history.add(status)
-    times = [each.at for each in history.past.figures]
-    assert len(times) <= MAX_FIGURES
+    times = [each.at for each in history.past.points]
+    assert len(times) <= MAX_POINTS
     assert times[-1] - times[0] == 5999
     gaps = [later - earlier for earlier, later in pairwise(times)]
-    assert max(gaps[-RECENT_FIGURES + 1 :]) == 1
+    assert max(gaps[-RECENT_POINTS + 1 :]) == 1
     assert max(gaps) < 6000 / 200
 
 
@@ -93,7 +93,7 @@ def test_jump_of_the_wall_clock_does_not_count_as_time(tmp_path: Path) -> None:
             if history.needs_saving:
                 history.save()
                 num_kept += 1
-    assert history.past.figures[-1].asked_s == pytest.approx(59)
+    assert history.past.points[-1].asked_s == pytest.approx(59)
     assert num_kept == 6, "one every ten seconds"
 
 
@@ -103,14 +103,14 @@ def test_restarted_syncer_continues_the_history(tmp_path: Path) -> None:
     for status in (before, last):
         history.add(status)
     history.save()
-    received = history.past.figures[-1].bytes_in
+    received = history.past.points[-1].bytes_in
     assert received > 0
     history = History(FolderBlobs(tmp_path))
     away = {name: each | {"state": "away"} for name, each in last["learners"].items()}
     none = {"bytes_in": 0, "bytes_out": 0}
     history.add(last | {"epoch": 2, "learners": away, "counts": none})
     history.add(last | {"epoch": 2, "counts": {"bytes_in": 5, "bytes_out": 0}})
-    assert history.past.figures[-1].bytes_in == received + 5
+    assert history.past.points[-1].bytes_in == received + 5
     kinds = [each.kind for each in history.past.events]
     assert kinds == ["joined", "healthy", "restarted"], "nobody was lost but the syncer"
 
@@ -147,7 +147,7 @@ def test_learner_that_left_does_not_leave_again_after_a_restart(tmp_path: Path) 
     assert kinds == ["joined", "left"]
 
 
-def test_learners_stay_on_the_page_after_the_end(tmp_path: Path) -> None:
+def test_learners_stay_on_the_dashboard_after_the_end(tmp_path: Path) -> None:
     *_, last = statuses(2, 60)
     history = History(FolderBlobs(tmp_path))
     history.add(last)
@@ -161,7 +161,7 @@ def test_learners_stay_on_the_page_after_the_end(tmp_path: Path) -> None:
     history.held_out = 1.5
     for _ in range(3):
         history.add(last | {"phase": "ended", "learners": {}})
-    assert [each.held_out for each in history.past.figures] == [None, None, 1.5]
+    assert [each.held_out for each in history.past.points] == [None, None, 1.5]
 
 
 def test_extended_run_shows_new_learners_without_losses(
@@ -179,10 +179,10 @@ def test_extended_run_shows_new_learners_without_losses(
     new = learner | {"incarnation": learner["incarnation"] + 1, "step": 1, "merged": 0}
     history.add(again | {"learners": {name: new}})
     assert [each.kind for each in history.past.events if each.learner] == ["joined", "joined"]
-    assert len(history.past.figures) == 4
+    assert len(history.past.points) == 4
 
 
-def test_missing_site_stays_on_the_page_until_it_is_replaced(tmp_path: Path) -> None:
+def test_missing_site_stays_on_the_dashboard_until_it_is_replaced(tmp_path: Path) -> None:
     *_, last = statuses(2, 60)
     there = {"island-0": last["learners"]["island-0"]}
     new = last["learners"]["island-1"] | {"in_place_of": "island-1"}
@@ -215,7 +215,7 @@ def test_learner_with_trouble_is_shown_as_troubled(tmp_path: Path) -> None:
 def test_unreadable_history_starts_again(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path)
     documents.save(blobs, documents.HISTORY, b'{"figures": [["long ago"]]}')
-    assert load_history(blobs).figures == []
+    assert load_history(blobs).points == []
 
 
 def test_run_that_merges_again_without_a_lost_learner_is_reported(tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """A run's page: one HTML document, which gets its data from the syncer or has it embedded.
 
-`document` combines `page.html`, `page.css`, `page.js` and the chart library uPlot into one page.
-Its Content-Security-Policy allows only these scripts, and requests to the page's own server.
+`document` combines `dashboard.html`, `dashboard.css`, `dashboard.js` and the chart library uPlot
+into one file. Its Content-Security-Policy allows only these scripts, and requests to the server
+that it came from.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class SiteOutput:
 @functools.cache
 def document() -> Document:
     """The page as a syncer serves it."""
-    html = _text("page.html")
+    html = _text("dashboard.html")
     html = _LINK.sub(lambda found: f"<style>{_text(found[1])}</style>", html)
     html = _SCRIPT.sub(lambda found: f"<script{found[1] or ''}>{_text(found[2])}</script>", html)
     scripts, styles = (_hashes(html, tag) for tag in ("script", "style"))
@@ -56,13 +57,15 @@ def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str
     """The page with a run's data embedded, as a file that needs no syncer and no network. `best`
     says where its best checkpoint is.
     """
-    page = document()
-    policy = page.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
+    dashboard = document()
+    policy = dashboard.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
     head = f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
     inside = (
         _embedded("saved", past) + _embedded("outputs", outputs or {}) + _embedded("best", best)
     )
-    return page.html.replace("<head>", f"<head>{head}", 1).replace("<body>", f"<body>{inside}", 1)
+    return dashboard.html.replace("<head>", f"<head>{head}", 1).replace(
+        "<body>", f"<body>{inside}", 1
+    )
 
 
 def _embedded(id: str, value: object) -> str:

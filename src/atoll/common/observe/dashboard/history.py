@@ -1,7 +1,7 @@
 """The history of a run, for its page: metrics over time, what each learner was doing, and events.
 
 A status is added about once a second, off the control thread. The history's size is bounded: the
-last few minutes are kept in full, and older samples are thinned out. The history is saved next to
+last few minutes are kept in full, and older points are thinned out. The history is saved next to
 the run's log, so a restarted syncer can add to it, and a finished run's page needs no syncer.
 """
 
@@ -23,9 +23,9 @@ from atoll.core.reasons import ENDED
 from atoll.core.states import AWAY, BUSY, LIVE
 
 SAVE_EVERY_S = 10.0
-MAX_FIGURES = 2000
-RECENT_FIGURES = 600
-"""This many of the newest samples are never thinned out."""
+MAX_POINTS = 2000
+RECENT_POINTS = 600
+"""This many of the newest points are never thinned out."""
 LONGEST_GAP_S = 60.0
 """At most this much of a syncer's downtime counts against goodput. A longer gap probably means that
 the run was paused on purpose."""
@@ -51,8 +51,8 @@ else:  # a history from another version is still worth reading
     UncheckedStatus = dict[str, Any]
 
 
-class Sample(NamedTuple):
-    """The run at one moment. Most fields are running totals, so two samples give a rate."""
+class Point(NamedTuple):
+    """The run at one moment. Most fields are running totals, so two points give a rate."""
 
     at: float
     trained: int = 0
@@ -75,7 +75,7 @@ class Sample(NamedTuple):
     """How long rounds waited for slow learners, out of the `grace_s` they were allowed."""
     grace_s: float = 0.0
     shown: dict[str, float] = {}  # noqa: RUF012  # never changed
-    """Medians of other figures that the training loops report, by name."""
+    """Medians of other metrics that the training loops report, by name."""
     steps: int = 0
     """Merged steps; 0 if the run is counted in tokens."""
     sites: dict[str, tuple[float | None, float | None]] = {}  # noqa: RUF012  # never changed
@@ -123,7 +123,7 @@ class Past(msgspec.Struct):
     """When each learner's work was last merged."""
     carried: dict[str, tuple[int, int]] = {}
     """Bytes received from and sent to each learner."""
-    figures: list[Sample] = []
+    points: list[Point] = msgspec.field(default_factory=list, name="figures")
     events: list[Event] = []
     changes: list[Activity] = []
     lost: dict[str, Lost] = {}
@@ -144,7 +144,7 @@ class History:
         self._totals: tuple[int, ...] = ()
         self._token_s = 0.0
         """A learner's seconds per token, averaged over the most recently merged tokens."""
-        self.held_out = self.past.figures[-1].held_out if self.past.figures else None
+        self.held_out = self.past.points[-1].held_out if self.past.points else None
         self._expected: set[str] = set()
         """Sites that will say when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
@@ -159,10 +159,10 @@ class History:
     def finish(self, site: str, held_out: float | None) -> None:
         """A site is done. `held_out` is the final model's loss on its data, if it measured that."""
         self._expected.discard(site)
-        last = self.past.figures[-1] if self.past.figures else Sample(0.0)
+        last = self.past.points[-1] if self.past.points else Point(0.0)
         if held_out is not None and site in last.sites:
             sites = last.sites | {site: (last.sites[site][0], held_out)}
-            self.past.figures.append(last._replace(at=self.past.at + 0.001, sites=sites))
+            self.past.points.append(last._replace(at=self.past.at + 0.001, sites=sites))
 
     @property
     def expects_more(self) -> bool:
@@ -173,10 +173,10 @@ class History:
     def since(self, at: float) -> Past:
         """The current status, and everything that happened after `at`."""
         past = self.past
-        figures = [figure for figure in past.figures if figure.at > at]
+        points = [point for point in past.points if point.at > at]
         events = [event for event in past.events if event.at > at]
         changes = [change for change in past.changes if change.at > at]
-        return msgspec.structs.replace(past, figures=figures, events=events, changes=changes)
+        return msgspec.structs.replace(past, points=points, events=events, changes=changes)
 
     def add(self, status: Status) -> None:
         """Add a new status."""
@@ -198,12 +198,12 @@ class History:
             self._add_event(now, "restarted", "", text)
         if "tally" in status and not is_over:  # a learner has joined
             self._note_learners(now, status["learners"], is_restarted)
-            past.figures.append(self._figures(now, status))
-        elif past.figures and past.figures[-1].held_out != self.held_out:  # measured after the end
-            past.figures.append(past.figures[-1]._replace(at=now, held_out=self.held_out))
+            past.points.append(self._point(now, status))
+        elif past.points and past.points[-1].held_out != self.held_out:  # measured after the end
+            past.points.append(past.points[-1]._replace(at=now, held_out=self.held_out))
         self._note_health(now, status)
-        if len(past.figures) > MAX_FIGURES:
-            past.figures = thinned(past.figures)
+        if len(past.points) > MAX_POINTS:
+            past.points = thinned(past.points)
         del past.events[:-MAX_EVENTS], past.changes[:-MAX_CHANGES]
         past.at, past.status = now, status
 
@@ -301,28 +301,28 @@ class History:
         sent += _growth(before.get("bytes_out", 0), now["bytes_out"])
         self.past.carried[name] = (received, sent)
 
-    # ------------------------------------------------------------ figures
+    # ------------------------------------------------------------ points
 
-    def _figures(self, now: float, status: Status) -> Sample:
-        last = self.past.figures[-1] if self.past.figures else Sample(now)
+    def _point(self, now: float, status: Status) -> Point:
+        last = self.past.points[-1] if self.past.points else Point(now)
         learners = status["learners"].values()
         live = [
             learner
             for learner in learners
             if learner["state"] in (LIVE, FINISHED) and learner["step"]
         ]
-        figures: dict[str, list[float]] = {}
+        metrics: dict[str, list[float]] = {}
         for learner in live:
             for name, value in learner["figures"].items():
-                figures.setdefault(name, []).append(value)
-        losses = figures.pop("loss", [])
+                metrics.setdefault(name, []).append(value)
+        losses = metrics.pop("loss", [])
         sites = {}
         if len(learners) <= MAX_CURVES:
             for name, learner in status["learners"].items():
                 own = learner["figures"] if learner["state"] != AWAY else {}
                 held_out_key = next((key for key in HELD_OUT if key in own), "")
                 sites[name] = (own.get("loss"), own.get(held_out_key))
-                figures.pop(held_out_key, None)  # it has a chart of its own
+                metrics.pop(held_out_key, None)  # it has a chart of its own
         tally, counts = status["tally"], status["counts"]
         saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
         totals = (*saved, counts["bytes_in"], counts["bytes_out"])
@@ -333,7 +333,7 @@ class History:
         )
         self._token_s = merged_token_s(self.past.status, status) or self._token_s
         asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
-        return Sample(
+        return Point(
             at=now,
             trained=status["trained"],
             merged=status["merged"],
@@ -349,7 +349,7 @@ class History:
             bytes_out=last.bytes_out + bytes_out,
             waited_s=tally["waited_s"],
             grace_s=tally["grace_s"],
-            shown={name: median(values) for name, values in sorted(figures.items())},
+            shown={name: median(values) for name, values in sorted(metrics.items())},
             steps=status.get("merged_steps", 0),
             sites=sites,
         )
@@ -429,14 +429,14 @@ def at_the_end(learners: dict[str, LearnerStatus]) -> dict[str, LearnerStatus]:
     }
 
 
-def thinned(figures: list[Sample]) -> list[Sample]:
-    """Keep the recent figures, and up to half of the older ones, evenly spaced."""
-    old, recent = figures[:-RECENT_FIGURES], figures[-RECENT_FIGURES:]
-    apart_s = (old[-1].at - old[0].at) * 2 / (MAX_FIGURES - RECENT_FIGURES)
+def thinned(points: list[Point]) -> list[Point]:
+    """Keep the recent points, and up to half of the older ones, evenly spaced."""
+    old, recent = points[:-RECENT_POINTS], points[-RECENT_POINTS:]
+    apart_s = (old[-1].at - old[0].at) * 2 / (MAX_POINTS - RECENT_POINTS)
     kept = old[:1]
-    for sample in old:
-        if sample.at >= kept[-1].at + apart_s:
-            kept.append(sample)
+    for point in old:
+        if point.at >= kept[-1].at + apart_s:
+            kept.append(point)
     return kept + recent
 
 

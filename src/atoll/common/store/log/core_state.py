@@ -38,6 +38,8 @@ def _with_workload(old: dict[str, Any]) -> dict[str, Any]:
     that it doesn't know, so both get all of them.
     """
     lives, num_compared = old["roster"]["members"], old["tally"].get("compared", 0)
+    for life in lives.values():
+        life["said"]["metrics"] = life["said"].pop("figures", {})  # the field's name in 0.6
     return old | {
         "workload": old | {"lives": lives, "num_compared": num_compared},
         "clocks": {name: site.get("clocks", {}) for name, site in old["sites"].items()},

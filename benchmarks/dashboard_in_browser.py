@@ -1,10 +1,10 @@
-"""How fast a run's page is in a browser, with 64 learners and an hour of data.
+"""How fast a run's dashboard is in a browser, with 64 learners and an hour of data.
 
-It measures the size of the page without data, the time until the largest part is painted, and how
+It measures the dashboard's size without data, the time until the largest part is shown, and how
 long drawing takes for new data (once per second) and while the slider moves (every frame). The
 browser is Chromium without a GPU.
 
-    python benchmarks/page_in_browser.py [--islands 64] [--seconds 3600]
+    python benchmarks/dashboard_in_browser.py [--islands 64] [--seconds 3600]
 """
 
 from __future__ import annotations
@@ -81,14 +81,14 @@ def main() -> None:
     report = {
         "machine": machine(),
         **vars(arguments),
-        "page_bytes": len(document().html.encode()),
+        "dashboard_bytes": len(document().html.encode()),
         "first_picture_ms": median(first_ms),
         "news_ms": median(news_ms),
         "slider_ms": median(slider_ms),
         "slowest_ms": max(news_ms + slider_ms),
     }
     print({key: value for key, value in report.items() if key != "machine"})
-    write_results("page_in_browser", report["machine"]["processor"], report)
+    write_results("dashboard_in_browser", report["machine"]["processor"], report)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ const MAX_FIGURES = 5000; // beyond this, reload the history, which the syncer h
 const MAX_EVENTS = 300;
 const NAMED = 12; // with more learners than this, the charts have no room for names
 const NOTHING = { at: 0, status: null, contributed: {}, figures: [], events: [], changes: [] };
-// Column indices in a row of figures, in the order of `Sample` in history.py.
+// Column indices in a row of figures, in the order of `Point` in history.py.
 const [
   AT,
   TRAINED,
@@ -98,7 +98,7 @@ async function follow() {
         heard_ms = performance.now();
         trouble = "";
         take(news, after);
-      } else if (answer.status === 401) trouble = "this page needs a password: open it with `atoll watch RUN --open`";
+      } else if (answer.status === 401) trouble = "this dashboard needs a password: open it with `atoll watch RUN --open`";
       else trouble = news.sentence;
     } catch {
       trouble = "the syncer isn't responding";

@@ -1,10 +1,10 @@
-"""How much CPU time a run's page costs the syncer: with no page open, and with five.
+"""How much CPU time a run's dashboard costs the syncer: with no dashboard open, and with five.
 
-There are 8 learners that don't train, but report each step and answer every call. The pages send
-the same requests as a browser. Periods with and without pages alternate in the same run. Results
+There are 8 learners that don't train, but report each step and answer every call. The dashboards
+send the same requests as a browser. Periods with and without them alternate in one run. Results
 are shares of one core, including merges.
 
-    python benchmarks/page_cost.py [--quick] [--learners 8] [--pages 5] [--step-s 1]
+    python benchmarks/dashboard_cost.py [--quick] [--learners 8] [--dashboards 5] [--step-s 1]
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def train(learners: list[Scripted], step_s: float, stop: threading.Event) -> Non
 
 
 def look(invite: Invite, stop: threading.Event, received: list[int]) -> None:
-    """Request the whole history, then what is new, as a page does."""
+    """Request the whole history, then what is new, as a dashboard does."""
     connection = BulkConnection(endpoint_of(invite), RateLimit())
     after = 0.0
     while not stop.is_set():
@@ -66,20 +66,22 @@ def share(syncer: ScriptedSyncer, seconds: float) -> float:
     return (syncer.cpu_s() - before_s) / (time.monotonic() - began_s)
 
 
-def with_pages(syncer: ScriptedSyncer, num_pages: int, seconds: float) -> tuple[float, int]:
-    """The same with open pages. Also returns how many bytes per second each page gets."""
+def with_dashboards(
+    syncer: ScriptedSyncer, num_dashboards: int, seconds: float
+) -> tuple[float, int]:
+    """The same with open dashboards. Also returns how many bytes per second each dashboard gets."""
     stop, received = threading.Event(), list[int]()
     arguments = (syncer.invite, stop, received)
-    pages = [threading.Thread(target=look, args=arguments) for _ in range(num_pages)]
-    for page in pages:
-        page.start()
+    dashboards = [threading.Thread(target=look, args=arguments) for _ in range(num_dashboards)]
+    for dashboard in dashboards:
+        dashboard.start()
     time.sleep(2.0)  # the first answers have the whole history
     received.clear()
     found = share(syncer, seconds)
-    sent = round(sum(received) / num_pages / seconds)
+    sent = round(sum(received) / num_dashboards / seconds)
     stop.set()
-    for page in pages:
-        page.join()
+    for dashboard in dashboards:
+        dashboard.join()
     return found, sent
 
 
@@ -89,7 +91,7 @@ def main() -> None:
     )
     parser.add_argument("--quick", action="store_true", help="short, and without writing results")
     parser.add_argument("--learners", type=int, default=8)
-    parser.add_argument("--pages", type=int, default=5)
+    parser.add_argument("--dashboards", type=int, default=5)
     parser.add_argument("--step-s", type=float, default=1.0)
     arguments = parser.parse_args()
     seconds, turns = (5.0, 1) if arguments.quick else (20.0, 5)
@@ -115,19 +117,27 @@ def main() -> None:
         closed, opened, sent = [], [], 0
         for _ in range(turns):
             closed.append(share(syncer, seconds))
-            found, sent = with_pages(syncer, arguments.pages, seconds)
+            found, sent = with_dashboards(syncer, arguments.dashboards, seconds)
             opened.append(found)
-            print(f"closed {closed[-1]:.1%}   {arguments.pages} open {opened[-1]:.1%}", flush=True)
+            print(
+                f"closed {closed[-1]:.1%}   {arguments.dashboards} open {opened[-1]:.1%}",
+                flush=True,
+            )
         merges = syncer.status()["counts"]["merges"]
         stop.set()
         training.join()
         for each in learners:
             each.close()
-    report |= {"merges": merges, "closed": closed, "open": opened, "bytes_per_s_and_page": sent}
+    report |= {
+        "merges": merges,
+        "closed": closed,
+        "open": opened,
+        "bytes_per_s_and_dashboard": sent,
+    }
     medians = f"closed {median(closed):.2%}, open {median(opened):.2%} of a core"
-    print(f"median: {medians}; a page is sent {sent} bytes/s; {merges} merges")
+    print(f"median: {medians}; a dashboard is sent {sent} bytes/s; {merges} merges")
     if not arguments.quick:
-        write_results("page_cost", report["machine"]["processor"], report)
+        write_results("dashboard_cost", report["machine"]["processor"], report)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The run's page over HTTP: anybody gets the page, but its data needs a pass."""
+"""The run's dashboard over HTTP: anybody gets the dashboard, but its data needs a pass."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from syncer.client import ROOT, RUN, Http, Merger, begun, serving, settings_of, 
 NOBODY = {"Authorization": "", "Atoll-Protocol": ""}
 
 
-def test_local_page_gets_merges_and_the_end_of_the_run(tmp_path: Path) -> None:
+def test_local_dashboard_gets_merges_and_the_end_of_the_run(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         http = Http(service.address.port)
-        page = http.ask("GET", "/", headers=NOBODY)
-        assert page.status == 200 and b"<html" in page.body
-        assert "default-src 'none'" in page.headers["content-security-policy"]
+        dashboard = http.ask("GET", "/", headers=NOBODY)
+        assert dashboard.status == 200 and b"<html" in dashboard.body
+        assert "default-src 'none'" in dashboard.headers["content-security-policy"]
         client = begun(service.address.port)
         Merger(client).round()
 
@@ -25,7 +25,7 @@ def test_local_page_gets_merges_and_the_end_of_the_run(tmp_path: Path) -> None:
             past = http.ask("GET", "/api/history", headers=NOBODY).plain
             return past if past["contributed"] else None
 
-        past = until(news, "the merge on the page")
+        past = until(news, "the merge on the dashboard")
         assert past["status"]["learners"]["a"]["merged"] > 0
         later = http.ask("GET", f"/api/history?after={past['at']}", headers=NOBODY).plain
         assert later["at"] > past["at"] and later["figures"]
@@ -37,13 +37,13 @@ def test_local_page_gets_merges_and_the_end_of_the_run(tmp_path: Path) -> None:
         assert http.ask("POST", evaluation + "nan").status == 422
         assert http.ask("POST", evaluation + "2.5", headers=NOBODY).status == 401
         assert http.ask("POST", evaluation + "2.5").status == 202
-        until(lambda: 2.5 in news()["figures"][-1], "the evaluation on the page")
+        until(lambda: 2.5 in news()["figures"][-1], "the evaluation on the dashboard")
         client.close()
         http.close()
     assert load_history(blobs_of(tmp_path, RUN)).at > past["at"]
 
 
-def test_page_with_another_host_name_gets_no_data(tmp_path: Path) -> None:
+def test_dashboard_with_another_host_name_gets_no_data(tmp_path: Path) -> None:
     with serving(tmp_path, settings_of(), new=True) as service:
         http = Http(service.address.port)
         port = service.address.port
