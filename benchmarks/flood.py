@@ -86,7 +86,7 @@ def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, 
             train_step(model, optimizer, load_batch(data.train, windows))
             learner.step(tokens=TOKENS)
             time.sleep(max(0.0, began_s + step * STEP_S - time.monotonic()))
-        driver = learner._processes.driver  # noqa: SLF001  # only its ledgers have this figure
+        driver = learner._runtime._processes.driver  # noqa: SLF001  # only its ledgers have this figure
         assert driver is not None
         merged = fmean(each.ledger.merged for each in driver.core.state.holdings)
         with learner.merged():

@@ -96,7 +96,7 @@ def learn(
     Path("/proc/self/clear_refs").write_text("5")  # forget the peak so far
     trainers, before_bytes = thread_times(), peak_bytes(os.getpid())
     with join(model, invite=invite, name="a") as learner:
-        together: Any = learner._processes  # noqa: SLF001  # only it has these figures
+        together: Any = learner._runtime._processes  # noqa: SLF001  # only it has these figures
         operations, joined_bytes = together.operations, pretend_gpu.allocated["now"]
         weights = [each.detach().view(-1, WIDTH // 8) for each in operations.model.tensors.values()]
         num_fragments, own_s, step = len(operations.versions), 0.0, 0

@@ -56,7 +56,7 @@ def test_jax_learner_joins_sends_its_work_and_gets_the_final_model(
         trained = 0.5 * said["pseudo_gradient"]["steps"]
         assert torch.allclose(sent, torch.full_like(sent, trained), atol=1e-4)
         syncer.end()
-        learner.learner._processes.driver.wait_until_ended(LIMIT_S)
+        learner.learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
         params, on = learner.step(params, tokens=10)
         assert not on
         assert all(map(torch.equal, flats_of(params), published))

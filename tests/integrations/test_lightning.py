@@ -92,7 +92,7 @@ def test_gan_gets_no_new_weights_between_its_two_optimizers(
     syncer: ScriptedSyncer, tmp_path: Path
 ) -> None:
     learner = fit(Gan(syncer), syncer, tmp_path)
-    assert (learner._counters.step, learner.version) == (3, 3)
+    assert (learner._runtime._counters.step, learner.version) == (3, 3)
 
 
 class Scheduled(lightning.LightningModule):  # type: ignore[name-defined]

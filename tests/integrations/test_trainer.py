@@ -67,7 +67,7 @@ def test_interrupted_training_can_restart_in_the_same_process(
     first = callback.learner
     trainer.train()
     assert callback.learner is not first and first.is_closed
-    assert (first._counters.step, callback.learner._counters.step) == (3, 5)
+    assert (first._runtime._counters.step, callback.learner._runtime._counters.step) == (3, 5)
     assert (tmp_path / "_atoll/ann.0.model").is_dir()
 
 
@@ -129,7 +129,7 @@ def test_trainer_evaluates_the_merged_model_and_sends_its_last_steps(
         model, asked, train_dataset=rows, eval_dataset=rows, callbacks=callbacks
     )
     trainer.train()
-    assert callback.learner._counters.step == 4
+    assert callback.learner._runtime._counters.step == 4
     assert "the best merged model, from" in caplog.text
     assert {*syncer.reports()[-1].metrics} == {"loss", "grad_norm", "learning_rate", "eval_loss"}
     assert "the Trainer stopped after 4 steps" in caplog.text
@@ -171,7 +171,7 @@ def test_step_that_the_scaler_has_skipped_does_not_count(
     def overflow(step: int, optimizer: Any, _: object) -> None:
         optimizer._is_overflow = step == 2
 
-    assert train(syncer, tmp_path, overflow)._counters.step == 3
+    assert train(syncer, tmp_path, overflow)._runtime._counters.step == 3
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -41,7 +41,7 @@ def main() -> None:
             optimizer.step()
             if not learner.step(tokens=8, loss=loss.detach()):
                 break
-            operations = learner._processes.operations
+            operations = learner._runtime._processes.operations
             for fragment, version in enumerate(operations.versions):
                 # Until every fragment has been merged, `merged` may show the learner's own model.
                 if held.get(fragment) != version and min(operations.versions) > 0:

@@ -81,7 +81,7 @@ def test_reconnecting_in_time_resets_the_limit(syncer: ScriptedSyncer) -> None:
     for number in (1, 2):
         syncer.cut_all()
         steps_until(learner, lambda _, n=number: num_reconnects(syncer) == n)  # type: ignore[misc]
-        steps_until(learner, lambda _: learner._processes.driver._lost_s == NEVER)
+        steps_until(learner, lambda _: learner._runtime._processes.driver._lost_s == NEVER)
     assert learner.step(tokens=10) and not learner.why_over and not learner.is_alone
     learner.close(0.0)
 
@@ -92,7 +92,9 @@ def test_connection_without_any_answer_does_not_reset_the_limit(syncer: Scripted
     syncer.on_hello = lambda _syncer: None
     syncer.cut_all()
     steps_until(learner, lambda _: num_reconnects(syncer) == 1)
-    driver = learner._processes.driver  # a short limit could have ended it before it reconnected
+    driver = (
+        learner._runtime._processes.driver
+    )  # a short limit could have ended it before it reconnected
     driver._options = replace(driver._options, max_alone_s=ALONE_S)
     steps_until(learner, lambda is_on: not is_on)
     assert learner.is_alone

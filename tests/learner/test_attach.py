@@ -69,10 +69,12 @@ def test_attach_counts_steps_and_tokens_with_accumulation_and_evaluation(
     with learner:
         for _ in range(3):
             loop(model, optimizer, 1)
-        told = learner._counters
+        told = learner._runtime._counters
         assert (told.step, told.tokens) == (3, 3 * 2 * BATCH * CONTEXT)
         assert learner.loss is not None and 0.5 < learner.loss < 3
-        assert learner._counters.step_s > 0, "steps are timed though it evaluates between them"
+        assert learner._runtime._counters.step_s > 0, (
+            "steps are timed though it evaluates between them"
+        )
 
         def is_said() -> bool:
             return loop(model, optimizer, 0) == 0 and busy(syncer) == "evaluation"
@@ -88,7 +90,7 @@ def busy(syncer: ScriptedSyncer) -> str:
 
 
 def evaluate_after_a_pause(model: Words, learner: Learner) -> None:
-    until(lambda: learner.misses_steps, "a pause that is worth announcing")
+    until(lambda: learner._runtime.misses_steps, "a pause that is worth announcing")
     with torch.no_grad():
         model.eval()(*batch())
 
@@ -99,7 +101,7 @@ def test_evaluation_stays_announced_through_all_its_batches(syncer: ScriptedSync
         evaluate_after_a_pause(model, learner)
         for _ in range(3):
             model(*batch())
-            assert not learner.misses_steps
+            assert not learner._runtime.misses_steps
 
 
 def test_step_ends_an_evaluation_although_training_never_calls_the_whole_model(
@@ -129,9 +131,9 @@ def test_two_models_with_two_optimizers_are_one_learner(syncer: ScriptedSyncer) 
             layers[1](layers[0](torch.randn(BATCH, 6))).mean().backward()
             for optimizer in optimizers:
                 optimizer.step()
-        told = learner._counters
+        told = learner._runtime._counters
         assert (told.step, told.tokens) == (3, 3 * 2 * BATCH)
-        assert learner._counters.step_s > 0, "it does not evaluate at every step"
+        assert learner._runtime._counters.step_s > 0, "it does not evaluate at every step"
 
 
 def test_model_that_is_never_called_is_refused_with_the_fix(
@@ -163,7 +165,7 @@ def test_site_notices_a_trainer_that_does_not_follow_it(
     with site.join(Words()) as learner:
         if mistake == "went on after":
             syncer.end()
-            learner._processes.driver.wait_until_ended(LIMIT_S)
+            learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
         with pytest.raises(atoll.JoinError, match=rf"torch 2\..*{mistake}.* 1\.0"):  # noqa: PT012
             for _ in range(3):
                 for _ in range(12):
@@ -184,7 +186,7 @@ def test_tokens_of_a_skipped_fused_step_are_not_lost(syncer: ScriptedSyncer) -> 
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()
-        assert learner._counters.tokens == 3 * BATCH * CONTEXT
+        assert learner._runtime._counters.tokens == 3 * BATCH * CONTEXT
 
 
 def test_step_skipped_by_amp_does_not_count(syncer: ScriptedSyncer) -> None:
@@ -196,7 +198,7 @@ def test_step_skipped_by_amp_does_not_count(syncer: ScriptedSyncer) -> None:
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()
-        assert learner._counters.step == 2
+        assert learner._runtime._counters.step == 2
 
 
 def test_end_of_the_run_leaves_the_with_block(
@@ -206,7 +208,7 @@ def test_end_of_the_run_leaves_the_with_block(
     num_steps = 0
     with learner:
         syncer.end()
-        learner._processes.driver.wait_until_ended(LIMIT_S)
+        learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
         num_steps = loop(model, optimizer, 100)
     assert num_steps == 0 and learner.is_closed
     assert "the budget is trained" in learner.why_over
@@ -218,7 +220,7 @@ def test_revoked_learner_raises_in_the_loop(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.say(refused="revoked", why="ask for a new one", final=True)
-    learner._processes.driver.wait_until_ended(LIMIT_S)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(LearnerOverError, match="ask for a new one"), learner:
         loop(model, optimizer, 1)
 
@@ -228,7 +230,7 @@ def test_end_of_the_run_exits_a_process_without_a_with_block(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.end()
-    learner._processes.driver.wait_until_ended(LIMIT_S)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(SystemExit) as ended:
         loop(model, optimizer, 100)
     assert ended.value.code is None, "which is exit code 0"
@@ -240,7 +242,7 @@ def test_end_of_the_run_can_be_caught_like_ctrl_c(
 ) -> None:
     model, optimizer, learner = attached(syncer)
     syncer.end()
-    learner._processes.driver.wait_until_ended(LIMIT_S)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
     try:
         loop(model, optimizer, 100)
     except KeyboardInterrupt:  # as training scripts do that save then
@@ -264,7 +266,7 @@ def test_notebook_cell_can_be_run_again(syncer: ScriptedSyncer, is_new_model: bo
         second = atoll.attach(model, optimizer, invite=syncer.invite, name="ann", options=SOON)
     assert first.is_closed and not first.why_over.startswith("a newer process")
     loop(model, optimizer, 3)
-    told = second._counters
+    told = second._runtime._counters
     assert (told.step, told.tokens) == (3, 3 * 2 * BATCH * CONTEXT)
     assert (len(optimizer._optimizer_step_post_hooks), len(model._forward_hooks)) == (3, 1)
     assert atoll_threads() == num_threads
@@ -280,7 +282,7 @@ def test_joining_a_model_again_closes_its_first_learner(
     loop(model, optimizer, 1)
     with atoll.attach(model, optimizer, invite=syncer.invite, name="bob", options=SOON) as second:
         loop(model, optimizer, 1)
-        assert first.is_closed and second._counters.step == 1
+        assert first.is_closed and second._runtime._counters.step == 1
 
 
 def test_learners_in_one_process_do_not_affect_each_other(
@@ -319,7 +321,7 @@ def test_attached_model_can_be_copied_and_pickled(syncer: ScriptedSyncer) -> Non
             alike(*batch())[1].backward()
             assert shout in alike._forward_hooks.values()
         optimizer.step()
-        assert learner._counters.tokens == BATCH * CONTEXT, "those of copies do not count"
+        assert learner._runtime._counters.tokens == BATCH * CONTEXT, "those of copies do not count"
 
 
 @pytest.mark.slow
@@ -342,7 +344,7 @@ def test_a_compiled_model_is_compiled_once(syncer: ScriptedSyncer) -> None:
         for _ in range(3):
             compiled(*batch())[1].backward()
             optimizer.step()
-        assert learner._counters.tokens == 3 * BATCH * CONTEXT
+        assert learner._runtime._counters.tokens == 3 * BATCH * CONTEXT
 
 
 @pytest.mark.slow

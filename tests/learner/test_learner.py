@@ -210,6 +210,20 @@ def test_missing_syncer_is_an_error_with_address_and_fix(
     assert "waiting for the syncer until" in caplog.text
 
 
+def test_a_learner_shows_only_what_is_for_users(
+    joined: tuple[ScriptedSyncer, nn.Module, Learner],
+) -> None:
+    """Whatever only Atoll's own code needs belongs in `LearnerRuntime`."""
+    for_loops = {"step", "show", "scaled", "assignment", "merged", "busy", "keep_alive", "close"}
+    for_data = {"batches", "streams", "repeated_items", "data_seed"}
+    state = {"name", "incarnation", "progress", "version", "loss"}
+    the_end = {"is_alone", "why_over", "has_ended", "is_closed"}
+    for_adapters = {"optimizers", "hooks", "notice", "run_steps", "refresh_with"}
+    _, _, learner = joined
+    public = {name for name in dir(learner) if not name.startswith("_")}
+    assert public == for_loops | for_data | state | the_end | for_adapters
+
+
 def test_join_without_a_valid_pass_fails_at_once(syncer: ScriptedSyncer) -> None:
     syncer.rules.append(Rule("GET", "settings", 401, "uninvited"))
     with pytest.raises(JoinError, match=r"another run.*copy run\.invite again"):
@@ -311,7 +325,9 @@ def test_called_fragment_is_cut_sent_merged_and_installed(
     call(syncer, 0, 1)
     steps_until(learner, lambda: len(syncer.commits) == 1)
     train(model)
-    steps_until(learner, lambda: learner._processes.driver.core.state.holdings[0].base == 1)
+    steps_until(
+        learner, lambda: learner._runtime._processes.driver.core.state.holdings[0].base == 1
+    )
     assert torch.allclose(flats(model)[0], syncer.chains[0].published.values, atol=0.05)
     pseudo_gradient = syncer.commits["pseudo-gradients/ann.1.1/0"]["pseudo_gradient"]
     assert (
@@ -427,16 +443,18 @@ def test_learner_reconnects_and_continues(
     steps_until(learner, lambda: len(syncer.hellos) > num_hellos)
     assert syncer.hellos[-1].incarnation == 1, "it asks to resume"
     syncer.on_commit = merge
-    steps_until(learner, lambda: learner._processes.driver.core.state.linked)
+    steps_until(learner, lambda: learner._runtime._processes.driver.core.state.linked)
     call(syncer, 1, 1)
-    steps_until(learner, lambda: learner._processes.driver.core.state.holdings[1].base == 1, model)
+    steps_until(
+        learner, lambda: learner._runtime._processes.driver.core.state.holdings[1].base == 1, model
+    )
 
 
 def test_packets_that_waited_while_the_link_was_down_are_not_called_lost(
     joined: tuple[ScriptedSyncer, nn.Module, Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     syncer, _, learner = joined
-    driver = learner._processes.driver
+    driver = learner._runtime._processes.driver
     stuck = Counted(waiting=5, moved=0, again=5, sent=22)
     monkeypatch.setattr("atoll.common.links.packets.counted", lambda _: stuck)
     steps_until(learner, lambda: bool(driver._packets._known))
@@ -454,7 +472,10 @@ def test_late_download_of_an_older_version_is_ignored(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     syncer, _, learner = joined
-    driver, holdings = learner._processes.driver, learner._processes.driver.core.state.holdings
+    driver, holdings = (
+        learner._runtime._processes.driver,
+        learner._runtime._processes.driver.core.state.holdings,
+    )
     old = FetchedVersion(0, Update(0, syncer.chains[0].published.digest, []))
     for fragment in (1, 0, 0):  # one install is ordered at a time, so that the second one waits
         chain = syncer.chains[fragment]
@@ -535,7 +556,9 @@ def test_step_does_not_wait_for_a_frozen_syncer(
     syncer, model, learner = joined
     call(syncer, 0, 1)
     steps_until(
-        learner, lambda: learner._processes.driver.core.state.holdings[0].last_call == 1, model
+        learner,
+        lambda: learner._runtime._processes.driver.core.state.holdings[0].last_call == 1,
+        model,
     )
     syncer.open.clear()  # every thread of the syncer stops in the middle of what it does
     with monkeypatch.context() as patch:
@@ -544,7 +567,7 @@ def test_step_does_not_wait_for_a_frozen_syncer(
             train(model)
             assert learner.step(tokens=10)
         assert watched.calls == []
-    assert learner._counters.step >= 50
+    assert learner._runtime._counters.step >= 50
     syncer.open.set()
 
 
@@ -569,8 +592,8 @@ def test_dead_driver_raises_at_the_next_step(
     def handle(now_s: float, event: object) -> object:
         raise RuntimeError("boom")
 
-    monkeypatch.setattr(learner._processes.driver.core, "handle", handle)
-    learner._processes.driver.wait_until_ended(LIMIT_S)  # until its next beat
+    monkeypatch.setattr(learner._runtime._processes.driver.core, "handle", handle)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)  # until its next beat
     with pytest.raises(DriverDiedError, match="boom") as caught:
         learner.step(tokens=1)
     assert isinstance(caught.value.__cause__, RuntimeError)
@@ -587,7 +610,7 @@ def test_last_step_returns_false_and_leaves_the_final_model(
     chain.move_to(chain.published.values + 1, syncer.downlink)
     syncer.publish(1)
     syncer.end()
-    learner._processes.driver.wait_until_ended(LIMIT_S)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
     train(model)
     assert learner.step(tokens=1) is False
     for fragment, flat in enumerate(flats(model)):
@@ -604,8 +627,11 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
 ) -> None:
     syncer, model, learner = joined
     monkeypatch.setattr("atoll.core.learner.core.LAST_VERSIONS_S", LIMIT_S if arrives else 0.2)
-    transport, is_waiting = learner._processes.driver.transfers.transport, threading.Event()
-    fetch, wait = transport.fetch, learner._processes.wait
+    transport, is_waiting = (
+        learner._runtime._processes.driver.transfers.transport,
+        threading.Event(),
+    )
+    fetch, wait = transport.fetch, learner._runtime._processes.wait
 
     def late_fetch(*arguments: Any) -> Any:
         assert is_waiting.wait(LIMIT_S)
@@ -614,12 +640,14 @@ def test_loop_that_is_behind_at_the_end_gets_the_final_model_or_an_error(
         return fetch(*arguments)
 
     monkeypatch.setattr(transport, "fetch", late_fetch)
-    monkeypatch.setattr(learner._processes, "wait", lambda *a: is_waiting.set() or wait(*a))
+    monkeypatch.setattr(
+        learner._runtime._processes, "wait", lambda *a: is_waiting.set() or wait(*a)
+    )
     chain = syncer.chains[1]
     chain.move_to(chain.published.values + 1, syncer.downlink)
     syncer.publish(1)
     syncer.end()
-    until(lambda: learner._channel.progress.is_over, "the news of the end")
+    until(lambda: learner._runtime._channel.progress.is_over, "the news of the end")
     end = learner.close if ending == "close" else lambda: learner.step(tokens=1)
     if arrives:
         assert not end()
@@ -678,7 +706,7 @@ def test_replaced_learner_raises_an_error(
 ) -> None:
     syncer, _, learner = joined
     syncer.say(refused="replaced", why="by a newer one", final=True)
-    learner._processes.driver.wait_until_ended(LIMIT_S)
+    learner._runtime._processes.driver.wait_until_ended(LIMIT_S)
     with pytest.raises(LearnerOverError, match=r"newer process.*its own name"):
         learner.step(tokens=1)
 
@@ -691,13 +719,13 @@ def test_progress_never_falls_and_reaches_1_only_at_the_end(
     assert factor(99) == 1.0
     syncer.say(merged=400, budget=1000, done=0.5, step_share=0.1)
     steps_until(learner, lambda: learner.progress >= 0.5)
-    own = 0.1 * learner._counters.step
+    own = 0.1 * learner._runtime._counters.step
     assert learner.progress == pytest.approx((0.5 + own) / (1 + own))
     assert factor(0) == pytest.approx(1 - learner.progress)
     steps_until(learner, lambda: learner.progress > 0.9)
     assert learner.progress < 1.0, "it is cut off, and the run goes on"
     syncer.say(merged=410, done=0.45, step_share=0.0)  # another site has died
-    steps_until(learner, lambda: not learner.unmerged_share)
+    steps_until(learner, lambda: not learner._runtime.unmerged_share)
     assert learner.progress > 0.9
     syncer.say(epoch=2, merged=100, budget=100_000, done=0.001)
     steps_until(learner, lambda: learner.progress < 0.2)  # after `atoll rollback`
@@ -762,16 +790,16 @@ def test_first_steps_need_tokens(
 def test_skipped_steps_count_nothing(joined: tuple[ScriptedSyncer, nn.Module, Learner]) -> None:
     _, _, learner = joined
     learner.step(tokens=10, applied=False)
-    assert learner._counters.tokens == 0
+    assert learner._runtime._counters.tokens == 0
     learner.step(tokens=torch.tensor(10), loss=torch.tensor(2.5))
-    assert learner._counters.tokens == 10
+    assert learner._runtime._counters.tokens == 10
     assert learner.loss == 2.5
 
 
 def test_data_seed_differs_between_lives(joined: tuple[ScriptedSyncer, nn.Module, Learner]) -> None:
     _, _, learner = joined
     first = learner.data_seed
-    learner._channel.incarnation = 2
+    learner._runtime._channel.incarnation = 2
     assert learner.data_seed != first
 
 
@@ -787,7 +815,7 @@ def test_optimizer_is_not_blamed_for_steps_that_repeat_after_installs(
         for _ in range(5):
             chain.move_to(chain.published.values - 1e-3, syncer.downlink)
             syncer.publish(0)
-            syncer.wait(lambda: bool(learner._processes.operations.ready))
+            syncer.wait(lambda: bool(learner._runtime._processes.operations.ready))
             optimizer.step()
             assert learner.step(tokens=1)
 
@@ -810,7 +838,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
     joined: tuple[ScriptedSyncer, nn.Module, Learner],
 ) -> None:
     _, _, learner = joined
-    connection = cast(Any, learner._processes.driver.link)._connection
+    connection = cast(Any, learner._runtime._processes.driver.link)._connection
     assert connection is not None
     number = connection.socket.fileno()
     reader, writer = os.pipe()
@@ -834,7 +862,7 @@ def test_forked_child_has_no_sockets_of_the_learner(
 def test_link_options_reach_the_driver(syncer: ScriptedSyncer) -> None:
     options = SiteOptions(max_up_mbit_s=80.0, leave_s=1.0)
     with atoll.join(tiny(), invite=syncer.invite, options=options) as learner:
-        assert learner._processes.driver.transfers.transport.up_limit.bytes_per_s == 1e7
+        assert learner._runtime._processes.driver.transfers.transport.up_limit.bytes_per_s == 1e7
 
 
 @pytest.mark.slow
@@ -875,7 +903,7 @@ def test_heartbeats_continue_while_an_install_is_prepared(
         is_preparing.set()
         may_finish.wait()
 
-    monkeypatch.setattr(learner._processes.operations.shard, "prepare", slowly)
+    monkeypatch.setattr(learner._runtime._processes.operations.shard, "prepare", slowly)
     chain = syncer.chains[0]
     chain.move_to(chain.published.values + 1, "fp32")
     syncer.publish(0)

@@ -29,7 +29,7 @@ def publish(syncer: ScriptedSyncer, learner: Learner, size: float = 0.1) -> None
     chain.move_to(values + size * torch.randn_like(values), "fp32")
     syncer.publish(fragment)
     deadline_s = time.monotonic() + LIMIT_S
-    while not learner._processes.operations.ready:
+    while not learner._runtime._processes.operations.ready:
         assert time.monotonic() < deadline_s, "the versions never arrived"
         time.sleep(0.001)
 

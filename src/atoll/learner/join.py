@@ -52,12 +52,13 @@ from atoll.learner.distributed.weights import Weights, modules_of, reshard
 from atoll.learner.distributed.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
 from atoll.learner.driver import Channel, LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
-from atoll.learner.learner import Learner, Membership
+from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_files import files_of, was_loaded_by_name
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
 from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.runtime import LearnerRuntime, Membership
 from atoll.learner.scaled_steps import (
     REWARM_STEPS,
     ScaledSteps,
@@ -91,7 +92,7 @@ NOT_LONGER = (
     "trainer's config, or start a new run with --new"
 )
 log = logging.getLogger("atoll.learner")
-_joined = WeakKeyDictionary[Learner, set[object]]()
+_joined = WeakKeyDictionary[LearnerRuntime, set[object]]()
 """Each learner's claims: its name in its run, and the addresses of its parameters. Two learners in
 one process can't share any of these."""
 
@@ -129,7 +130,7 @@ def join(
     False.
     """
     local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
-    return join_with(None, local, invite, name, options)
+    return Learner(join_with(None, local, invite, name, options))
 
 
 def join_with(
@@ -138,7 +139,7 @@ def join_with(
     invite: str | Path | Invite,
     name: str,
     options: SiteOptions,
-) -> Learner:
+) -> LearnerRuntime:
     """`join` for a site that may have a plan."""
     _show_log()
     site.tell("joining")
@@ -180,7 +181,7 @@ def join_with(
         for inner in local.optimizers
     ]
     hooks = _hook_optimizers(local.optimizers, processes, spots, scaled)
-    learner = Learner(processes, who, local.optimizers, spots, hooks)
+    learner = LearnerRuntime(processes, who, local.optimizers, spots, hooks)
     _joined[learner] = claims
     own_norms = _trained_norms(access.layout, access.tensors)
     _enter(learner, processes.channel, run, options.join_s)
@@ -255,9 +256,9 @@ def _hook_optimizers(
     return hooks
 
 
-def _enter(learner: Learner, channel: Channel, run: _Run, limit_s: float) -> None:
+def _enter(learner: LearnerRuntime, channel: Channel, run: _Run, limit_s: float) -> None:
     """Wait until the model has every fragment. Raises JoinError."""
-    why = learner._enter_run(limit_s)  # noqa: SLF001  # not for users
+    why = learner.enter_run(limit_s)
     if not why:
         return
     if channel.cause is not None:

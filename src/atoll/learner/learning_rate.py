@@ -14,22 +14,22 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
 
-from atoll.learner.learner import Learner
 from atoll.learner.patching import wrap
+from atoll.learner.runtime import LearnerRuntime
 
 COUNTERS = ("last_epoch", "last_batch_iteration")
 """Where the schedulers of torch and of DeepSpeed count their steps."""
 log = logging.getLogger("atoll.learner")
-_current: list[weakref.ReferenceType[Learner]] = []
+_current: list[weakref.ReferenceType[LearnerRuntime]] = []
 """The most recent learner to join in this process. Schedules may be created before it exists."""
 
 
-def set_current(learner: Learner) -> None:
+def set_current(learner: LearnerRuntime) -> None:
     """From now on, schedules in this process follow this learner."""
     _current[:] = [weakref.ref(learner)]
 
 
-def current_learner() -> Learner | None:
+def current_learner() -> LearnerRuntime | None:
     """The most recent learner to join in this process."""
     return _current[0]() if _current else None
 

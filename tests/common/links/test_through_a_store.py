@@ -86,7 +86,10 @@ def joined(place: object, name: str, invite: Invite | None = None) -> Iterator[L
 def train_until(learner: Learner, version: int) -> None:
     """Make steps until every fragment has this version."""
     end_s = time.monotonic() + 60.0
-    while min(each.version for each in list(learner._processes.driver.newest.values())) < version:
+    while (
+        min(each.version for each in list(learner._runtime._processes.driver.newest.values()))
+        < version
+    ):
         assert time.monotonic() < end_s, "nothing is merged"
         time.sleep(0.02)
         assert learner.step(tokens=8), learner.why_over

@@ -107,7 +107,7 @@ def join(syncer: Lender) -> Iterator[Callable[[], Learner]]:
 def step(learner: Learner) -> None:
     """Take a step, and wait until the reserve of leases is full again."""
     learner.step(tokens=8)
-    rows, channel = learner._rows, learner._channel
+    rows, channel = learner._runtime._rows, learner._runtime._channel
     assert rows is not None
     wanted = rows.reader.lease + rows.num_ahead
     until(lambda: channel.progress.leases[-1].lease >= wanted, "leases", LIMIT_S)
@@ -211,7 +211,7 @@ def test_training_continues_without_new_leases(
 def test_first_batch_waits_for_a_lease_up_to_a_limit(
     syncer: Lender, join: Callable[[], Learner], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.learner.learner.FIRST_LEASE_S", 0.2)
+    monkeypatch.setattr("atoll.learner.runtime.FIRST_LEASE_S", 0.2)
     syncer.lends = False
     learner = join()
     assert len(next(learner.batches(Numbers(), 4))) == 4
@@ -342,7 +342,7 @@ def test_forked_workers_have_no_sockets_of_the_learner(
 
 def test_remaining_learner_takes_over_the_leases_of_the_other(tmp_path: Path) -> None:
     def blocks(learner: Learner) -> set[int]:
-        return {lease.first_row for lease in learner._channel.progress.leases}
+        return {lease.first_row for lease in learner._runtime._channel.progress.leases}
 
     world = World(tmp_path, tls=False)
     run = {"run": "reef", "budget_tokens": 10**9, "max_away_s": 2.0}

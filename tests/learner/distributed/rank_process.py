@@ -106,7 +106,7 @@ def main() -> None:
         record.open("a", buffering=1) as out,
     ):
         data = torch.Generator().manual_seed(learner.data_seed + data_rank)
-        operations, fault = learner._processes.operations, os.environ.get("FAULT", "")
+        operations, fault = learner._runtime._processes.operations, os.environ.get("FAULT", "")
         if " in " in fault:
             harm(fault)
         held = list(operations.versions)
@@ -135,13 +135,13 @@ def main() -> None:
             if not is_on:
                 break
             time.sleep(0.01)  # the step time
-    assert isinstance(learner._processes, Together)
+    assert isinstance(learner._runtime._processes, Together)
     told: dict[str, object] = {
         "rank": dist.get_rank(),
         "steps": steps,
         "progress": learner.progress,
     }
-    told |= {"tokens": learner._processes.tokens, "version": learner.version}
+    told |= {"tokens": learner._runtime._processes.tokens, "version": learner.version}
     told |= {"warms_up": warm_up.called, "remainders": sorted(remainders)}
     replica = torch.cat([whole(each).detach().reshape(-1) for each in model.parameters()])
     with record.open("a") as out:

@@ -88,7 +88,7 @@ def needed_steps(module: Any) -> None:
         nonlocal braked_since_s
         if not INSTALLS.has_stepped:
             # The last installs of joining may not be recorded yet.
-            learner._processes.operations.settle()
+            learner._runtime._processes.operations.settle()
         if learner.progress >= braking_share(brake):
             braked_since_s = min(braked_since_s, time.monotonic())
             time.sleep(max(BRAKED_STEP_S, BRAKED_SHARE * (time.monotonic() - braked_since_s)))

@@ -25,6 +25,7 @@ from atoll.learner.adapter.site import Site
 from atoll.learner.dataloader.loaders import data_of
 from atoll.learner.errors import JoinError, TrainingOver, short_traceback
 from atoll.learner.learner import Learner
+from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 
 LAST_LINE = (
@@ -81,6 +82,7 @@ def attach(
     if job != Job():
         site.assign(job)
     learner = site.join(model, optimizer, steps_done=steps_done, tokenizer=tokenizer)
+    runtime = site.runtime
     if loader is not None:
         site.share(loader)
     is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
@@ -90,17 +92,22 @@ def attach(
 
     @short_traceback
     def report_step() -> None:
-        if is_divided and not learner.has_read_assignment:
+        if is_divided and not runtime.has_read_assignment:
             raise JoinError(NOT_DIVIDED.format(site.assignment.accumulation, accumulation))
         if not site.step():
-            if not learner.is_in_block:
+            if not runtime.is_in_block:
                 log.warning(LAST_LINE)
             raise TrainingOver
 
-    after_each_step(learner, report_step)
+    after_each_step(runtime, report_step)
     return learner
 
 
 class _AttachedSite(Site):
+    @property
+    def runtime(self) -> LearnerRuntime:
+        """The internals of the joined learner."""
+        return self._runtime
+
     def _leave_if_told(self) -> None:
         """The script's own lines after the block decide what to save."""

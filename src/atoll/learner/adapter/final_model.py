@@ -15,20 +15,20 @@ from atoll.common.watcher import announce_final_loss, fetch_status, tell_done
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.join import LocalModel, invite_or_default, join_with
-from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
+from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 
 POLL_S = 1.0
 log = logging.getLogger("atoll.learner")
 
 
-def tell_loop_has_ended(learner: Learner, invite: str | Path | Invite) -> None:
+def tell_loop_has_ended(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
     """The run ends if no other site is training. `atoll run` says this when its command ends."""
     tell_done(_read(invite), learner.name, learner.num_steps)
 
 
-def await_end(learner: Learner, invite: str | Path | Invite) -> None:
+def await_end(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
     """Wait for the other sites' loops. The learner is closed by now. If the run is suspended, this
     doesn't return, because the script would save an unfinished model.
     """
@@ -47,7 +47,7 @@ def await_end(learner: Learner, invite: str | Path | Invite) -> None:
 
 
 def install_final_model(
-    learner: Learner, local: LocalModel, invite: str | Path | Invite, options: SiteOptions
+    learner: LearnerRuntime, local: LocalModel, invite: str | Path | Invite, options: SiteOptions
 ) -> None:
     """Wait for the run's end, and load its model."""
     await_end(learner, invite)

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from atoll.learner.adapter.inputs import Inputs, tensors_in
 from atoll.learner.errors import LearnerOverError
-from atoll.learner.learner import Learner
 from atoll.learner.patching import not_copied
+from atoll.learner.runtime import LearnerRuntime
 
 IN_A_GRAPH = (
     "optimizer.step() is being captured in a CUDA graph, whose replays Atoll can't see: use "
@@ -21,7 +21,7 @@ IN_A_GRAPH = (
 )
 
 
-def after_each_step(learner: Learner, report_step: Callable[[], None]) -> None:
+def after_each_step(learner: LearnerRuntime, report_step: Callable[[], None]) -> None:
     """Call `report_step` whenever the learner's last optimizer has stepped, until it closes."""
 
     # Otherwise a compiled `optimizer.step` would compile Atoll too.
@@ -40,7 +40,7 @@ def after_each_step(learner: Learner, report_step: Callable[[], None]) -> None:
 class Forwards:
     """Watches a model's forward passes to see its inputs, and to report long evaluations."""
 
-    def __init__(self, learner: Learner, inputs: Inputs):
+    def __init__(self, learner: LearnerRuntime, inputs: Inputs):
         self._learner, self._inputs = learner, inputs
         self._lock = threading.Lock()
         """DataParallel calls the model in a thread for each card."""

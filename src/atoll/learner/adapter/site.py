@@ -147,13 +147,14 @@ class Site:
             plan = Plan(self.job, self.assignment, remarks)
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
         options = _with_copy_in(str(folder), self._options)
-        self.learner = join_with(plan, self._local, self._invite, self._name, options)
-        group = self.learner.data_group
-        key = self.learner.terms.checksum_key if group.group == 0 else ""
+        self._runtime = join_with(plan, self._local, self._invite, self._name, options)
+        self.learner = Learner(self._runtime)
+        group = self._runtime.data_group
+        key = self._runtime.terms.checksum_key if group.group == 0 else ""
         self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
-        self._forwards = Forwards(self.learner, self._inputs)
+        self._forwards = Forwards(self._runtime, self._inputs)
         self._plan = plan or Plan()
-        self._dealer = Dealer(self.learner, self._plan.job, self._plan.assignment)
+        self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
         self.learner.hooks.append(self._dealer)
         self._seats: list[StreamSeat] = []
         self._pause, self._is_over = None, False
@@ -188,11 +189,11 @@ class Site:
         return seat.rows_of(batches)
 
     def _take_seat(self, batch_rows: int, num_ahead: int) -> StreamSeat:
-        seat = seat_of(self.learner, self._plan.assignment, batch_rows, num_ahead)
+        seat = seat_of(self._runtime, self._plan.assignment, batch_rows, num_ahead)
         if self._num_steps:  # a new loader for another epoch
             seat.skip = 0
         self._seats.append(seat)
-        self.learner.keep_alive_by(lambda: seat.num_skipped)
+        self._runtime.keep_alive_by(lambda: seat.num_skipped)
         return seat
 
     def watch(self, model: nn.Module) -> None:
@@ -231,7 +232,7 @@ class Site:
             self._leave_if_told()
         self._dealer.stepped()
         for seat in self._seats:
-            seat.stepped(self.learner.heard)
+            seat.stepped(self._runtime.heard)
         return not self._is_over
 
     def _observe_step(self) -> None:
@@ -239,10 +240,10 @@ class Site:
         # Sites in different passes over the data may well have the same batches.
         shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
         # With `share`, slices begin at once, so there is no whole step to compare with.
-        is_sliced = self._finds_loader and self.learner.heard.part != WHOLE
+        is_sliced = self._finds_loader and self._runtime.heard.part != WHOLE
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
-        self.learner.received = self._inputs.received._replace(
+        self._runtime.received = self._inputs.received._replace(
             stream_row=seat.row if seat else 0, sliced=self._dealer.slicer.progress
         )
 
@@ -261,7 +262,7 @@ class Site:
         if self._pause is not None:
             raise self._misfit("the trainer took a step during a `pause`")
         must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
-        if must_have_read and self.learner.ignores_leases:
+        if must_have_read and self._runtime.ignores_leases:
             raise self._misfit(NOT_READ)
         assigned = self.assignment.accumulation
         is_too_large = num_batches > assigned and assigned < self.job.accumulation
@@ -341,7 +342,7 @@ class Site:
         return {
             "run_progress": round(self.learner.progress, 4),
             "run_merges": self.learner.version,
-            "run_unmerged": round(self.learner.unmerged_share, 4),
+            "run_unmerged": round(self._runtime.unmerged_share, 4),
         }
 
     # ------------------------------------------------------------ after the loop
@@ -352,7 +353,7 @@ class Site:
         The model then has the merged weights, so that the script can save them. `keep_weights`
         leaves it as it is, for a trainer that has just loaded its best checkpoint during a `pause`.
         """
-        learner = self.learner
+        learner = self._runtime
         if learner.is_closed:
             return
         has_ended_itself = not (self._is_over or learner.notice.is_given)

@@ -28,7 +28,7 @@ from atoll.learner.dataloader import draws as hook
 from atoll.learner.dataloader.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
 from atoll.learner.dataloader.epochs import SeededEpochs
 from atoll.learner.dataloader.loaders import inner_loader, length_of
-from atoll.learner.learner import Learner
+from atoll.learner.runtime import LearnerRuntime
 
 PREFETCHED_STEPS = 2
 WHOLE_STEPS = 2
@@ -40,7 +40,7 @@ class Dealer:
     Then call `stepped` after each step. The learner removes it when it closes.
     """
 
-    def __init__(self, learner: Learner, job: Job, assignment: Assignment) -> None:
+    def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
         self._hands = WeakKeyDictionary[DataLoader[Any], Hand]()
         self._main: DataLoader[Any] | None = None

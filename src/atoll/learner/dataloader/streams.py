@@ -28,7 +28,7 @@ from atoll.core.job import Assignment
 from atoll.core.messages import RunProgress
 from atoll.core.workload.seats import MOST_ADDED
 from atoll.learner.dataloader.loaders import inner_loader
-from atoll.learner.learner import Learner
+from atoll.learner.runtime import LearnerRuntime
 
 MOST_SKIPPED = 10**6
 """Skipping more rows would take minutes or hours."""
@@ -107,7 +107,7 @@ class StreamSeat:
 
 
 def seat_of(
-    learner: Learner, assignment: Assignment, batch_rows: int, num_ahead: int
+    learner: LearnerRuntime, assignment: Assignment, batch_rows: int, num_ahead: int
 ) -> StreamSeat:
     """For a stream of which a batch takes so many rows, and whose reader is some batches ahead."""
     run, terms = learner.heard, learner.terms

@@ -30,8 +30,8 @@ from atoll.learner.adapter.forwards import after_each_step
 from atoll.learner.adapter.site import Site
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.join import terms_of
-from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import current_learner
+from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.scaled_steps import rate_of
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.loop import guess_loop
@@ -58,6 +58,11 @@ class _GuessedSite(Site):
         super().__init__()
         self._guesses, self._finds_loader = guesses, True
 
+    @property
+    def runtime(self) -> LearnerRuntime:
+        """The internals of the joined learner."""
+        return self._runtime
+
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
         """In place of `watch` and `share`. The loop is already reading its loader."""
         for model in models:
@@ -81,7 +86,7 @@ class AnyLoop:
     """Watches the steps of all optimizers in this process."""
 
     def __init__(self) -> None:
-        self._learner: Learner | None = None
+        self._learner: LearnerRuntime | None = None
         self._last_lines: LastLines | None = None
         self._trained: dict[Optimizer, set[int]] = {}
         """The parameters of each optimizer that has stepped, in the order of their first steps."""
@@ -152,7 +157,8 @@ class AnyLoop:
         own_files.note_options()
         ours = _GuessedSite(guessed.words)
         assignment = ours.assign(guessed.job)
-        learner = self._learner = ours.join(model, optimizers)
+        ours.join(model, optimizers)
+        learner = self._learner = ours.runtime
         if learner.data_group.group == 0:
             log.info("found %s, trained by %s", _names(models), _names(optimizers))
             if not assignment.ends_itself:

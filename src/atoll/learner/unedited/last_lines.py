@@ -25,8 +25,8 @@ from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.own_files import warn_if_shared
 from atoll.learner.errors import TrainingOver
 from atoll.learner.join import LocalModel
-from atoll.learner.learner import Learner
 from atoll.learner.patching import not_copied, wrap
+from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.script_loop import ScriptLoop
 
@@ -53,7 +53,7 @@ log = logging.getLogger("atoll.learner")
 class LastLines:
     """Call `watch` after joining, and `run_has_ended` when the learner's `step` returns False."""
 
-    def __init__(self, learner: Learner, model: nn.Module, loop: ScriptLoop | None) -> None:
+    def __init__(self, learner: LearnerRuntime, model: nn.Module, loop: ScriptLoop | None) -> None:
         self._learner, self._model, self._loop = learner, model, loop
         self._trainer = _this_thread()
         self._is_settled = False

@@ -1,0 +1,730 @@
+"""`LearnerRuntime`: the part of a learner that runs in the training loop's thread.
+
+Users see it through `Learner` (`learner.py`), whose docstrings describe the members that both
+classes have. Atoll's own code, such as `Site` and the data loaders, uses the runtime directly.
+
+The loop calls `step()` after each optimizer step. `step()` copies and installs the fragments that
+the driver (`driver.py`, a background thread) has asked for, reports back, and returns. It never
+waits for the network, the syncer, another learner or the GPU, until this site has no more data to
+train on.
+"""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import logging
+import math
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, Protocol
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from atoll.common.links import forks
+from atoll.common.protocol import site
+from atoll.common.protocol.limits import MAX_METRICS, metric_name
+from atoll.core import events as ev
+from atoll.core.job import Assignment
+from atoll.core.learner.state import NON_FINITE
+from atoll.core.messages import RunProgress
+from atoll.core.outcomes import (
+    Crashed,
+    PartDone,
+    Preempted,
+    RunEnded,
+    SentHome,
+    outcome_of,
+    position_of,
+)
+from atoll.core.plans import Plan
+from atoll.core.reasons import ENDED
+from atoll.core.received import Received
+from atoll.core.scaling import scaled_rate
+from atoll.core.workload.changes import HEADING, SiteChanges, lines_of
+from atoll.core.workload.order import EpochOrder
+from atoll.learner.data import (
+    FIRST_LEASE_S,
+    DataGroup,
+    SharedRows,
+)
+from atoll.learner.device_scalars import DeviceScalars, Scalar, one_number
+from atoll.learner.distributed.one_process import OneProcess
+from atoll.learner.distributed.together import Together
+from atoll.learner.driver import ALONE, StepReport
+from atoll.learner.errors import DriverDiedError, LearnerOverError, TrainingOver
+from atoll.learner.leave_signal import LeaveSignal
+from atoll.learner.run_terms import RunTerms
+from atoll.learner.spot_checks import SpotChecks
+
+STEP_TIME_SHARE = 0.2
+"""Weight of the latest step in the moving average of the step time."""
+TRAINED_STEPS = 10
+"""A site that crashes before this step will probably do so at every start
+(`launcher/node/restarts.py`).
+"""
+FIRST_STEPS = 6
+"""After this many steps we can tell whether the loop passes a running total as `tokens`."""
+CHANGES_STEPS = 16
+"""How often to check whether the run has changed this site's rate or slice."""
+VERSION_0_NAP_S = 0.5
+VERSION_0_OUTAGE_S = 300.0
+"""A loop that has ended stops waiting for version 0 if the syncer is away for this long."""
+GOODBYE_S = 5.0
+"""How long saying goodbye and closing the connections may take."""
+NOT_TRAINED = (
+    "%s: its weights were replaced after the last step, as with an EMA or a checkpoint. That isn't "
+    "training, so the work since its last merges isn't sent"
+)
+
+PEER_IS_GONE = re.compile(r"^Dist\w*Error|gloo|NCCL")
+"""What the other processes of a site raise when one has been killed."""
+OTHER_SIZE = (
+    "the run shares %d items, but this data has %d: this site reads all of it, in its own order. "
+    "To divide it among the sites, set dataset_items or num_streams in [run] to that number"
+)
+log = logging.getLogger("atoll.learner")
+
+
+class Removable(Protocol):
+    """Something that can be undone, such as one of torch's hooks."""
+
+    def remove(self) -> None:
+        """Undo it."""
+
+
+@dataclass(slots=True)
+class Counters:
+    """This process's training counters. The latest steps' token counts may still be on the GPU."""
+
+    step: int = 0
+    tokens: int = 0
+    metrics: Mapping[str, Scalar] = field(default_factory=dict)
+    """Metrics for display: the latest loss and the values passed to `show`."""
+    step_s: float = 0.0
+    stepped_s: float = 0.0
+    skipped: int = 0
+    """How many steps in a row weren't applied."""
+    merged: int = 0
+    """How much of the run's budget has been merged, according to the latest news."""
+    budget: int = 0
+    progress: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The learner's name, its run, and how long it may take to leave."""
+
+    name: str
+    run: str
+    terms: RunTerms
+    leave_s: float
+    data_group: DataGroup
+    """Which part of the learner's data this process trains on."""
+    plan: Plan | None = None
+
+    def seed(self, use: str) -> int:
+        """A seed that depends only on the run and on `use`."""
+        text = f"{self.terms.seed}/{self.run}/{use}"
+        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
+
+    def own_seed(self, use: str) -> int:
+        """The same for a site's own draws. They mustn't repeat those of a run that it continues."""
+        done = self.terms.done_before
+        return self.seed(f"{use}/{done}" if done else use)
+
+
+class LearnerRuntime:
+    """Counts the steps, exchanges fragments between steps, and leaves the run in good order."""
+
+    def __init__(
+        self,
+        processes: OneProcess | Together,
+        who: Membership,
+        optimizers: Sequence[Optimizer],
+        spots: SpotChecks,
+        hooks: Sequence[Removable],
+    ):
+        self._model = processes.operations.model
+        self._processes = processes
+        self._channel = processes.channel
+        self._who = who
+        self._spots = spots
+        self._counters = Counters()
+        self._scalars = DeviceScalars()
+        self._shown: dict[str, Scalar] = {}
+        """Metrics to report with the next step."""
+        self._first_tokens: list[int] = []
+        self._rows: SharedRows | None = None
+        """None unless the loop reads leases."""
+        self._refused_metrics: set[str] = set()
+        self._num_forks = forks.num_forks
+        self._has_final_model = False
+        self._is_busy = self._has_stopped = self._is_exiting = False
+        self._is_crossing = False
+        """True during a boundary, when a version may be only partly installed."""
+        self.name = who.name
+        """The learner's name in the run."""
+        self.data_group = who.data_group
+        """Which part of the site's data this process trains on."""
+        self.notice = LeaveSignal()
+        """`notice.is_given` says whether a signal has told this process to leave."""
+        self.is_closed = False
+        """Whether the learner has left the run."""
+        self.is_in_block = False
+        """True if the learner is used in a `with` block, which lets the script outlive the loop."""
+        self.hooks = list(hooks)
+        """Hooks on the model and its optimizer, removed when the learner closes."""
+        self.optimizers = optimizers
+        """The optimizers that take the steps, without the wrappers of libraries."""
+        self._has_trained = False
+        self._told_changes: list[str] = []
+        self.has_read_assignment = False
+        """Whether anybody has asked for `assignment`, without which a loop can't follow it."""
+        self.received = Received()
+        """What the model has received, if a `Site` observes that."""
+
+    # ------------------------------------------------------------ the loop
+
+    def step(self, *, tokens: Scalar, loss: Scalar | None = None, applied: bool = True) -> bool:
+        """Report a step. Call this after each optimizer step, and end the loop if it returns False.
+
+        `tokens` is this step's token count, including all micro-batches. Pass `applied=False` if
+        AMP skipped the step. Tokens and loss can be GPU tensors. This never waits for the network,
+        except for the final model once the run's data is trained.
+        """
+        self._channel.check()
+        if self.is_closed:
+            raise LearnerOverError("this learner is closed: join again")
+        if forks.num_forks != self._num_forks:
+            raise LearnerOverError("this process was forked: call step() in the one that joined")
+        self._counters.skipped = 0 if applied else self._counters.skipped + 1
+        if applied:
+            self._count(tokens, loss)
+            self._spots.stepped()
+            if self._counters.step % CHANGES_STEPS == 1:
+                self._print_changes()
+        self._is_crossing = True
+        self._processes.cross(self._report())  # copies and installs fragments: see `OneProcess`
+        if self._processes.must_stop:
+            self._send_everything()
+        self._is_crossing = False
+        self._await_final_model()
+        self._spots.note_weights()
+        return self.should_continue()
+
+    def _print_changes(self) -> None:
+        """Print what Atoll changes, and later what is new. Trainers often hide the log."""
+        who = self._who
+        own = SiteChanges(who.plan, self._channel.progress, who.terms.protocol.M, self.received)
+        lines = lines_of({self.name: own})
+        new = [f"atoll:   {line}" for line in lines if line not in self._told_changes]
+        self._told_changes = lines
+        if new and self._processes.driver is not None:
+            print(f"atoll: {HEADING}:", *new, sep="\n", file=sys.stderr, flush=True)
+
+    def show(self, **metrics: Scalar) -> None:
+        """Show your own metrics on the run's page and in `atoll watch --json`.
+
+        Call this before `step`. You can show up to 32 metrics, including the loss. The values can
+        be GPU tensors. With several processes, only rank 0's values are shown.
+        """
+        known = {*self._counters.metrics, *self._shown, "loss"}
+        for given, value in metrics.items():
+            name, number = metric_name(given), one_number(value)
+            why = ""
+            if number is None:
+                why = "it isn't a single number"
+            elif name not in known and len(known) >= MAX_METRICS:
+                why = f"the limit of {MAX_METRICS} has been reached"
+            else:
+                known.add(name)
+                self._shown[name] = number
+                if self._has_final_model:
+                    site.tell("shown", f"{name}={float(number)}")
+            if why and name not in self._refused_metrics:
+                self._refused_metrics.add(name)
+                log.warning("%s: can't show the metric %r: %s", self.name, name, why)
+
+    def should_continue(self) -> bool:
+        """Whether the loop should continue. Raises if the learner has failed."""
+        channel = self._channel
+        if channel.cause is None and channel.over is None:
+            return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
+        channel.check()
+        if channel.failed and channel.over is not None:
+            outcome = outcome_of(channel.over, True, may_restart=channel.over.code == NON_FINITE)
+            if isinstance(outcome, SentHome) and site.is_supervised():
+                self.close(0.0, outcome.why, is_done=False)
+                site.go_home(outcome.why)
+            site.report(outcome or Crashed())
+            raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
+        if self.has_ended and not (self._has_final_model or self.is_closed):
+            self._has_final_model = True
+            self._processes.install_final(self._report())
+            channel.check()
+        return False
+
+    def _send_everything(self) -> None:
+        """This site's part of the data is trained. Send the remaining work until the run is over,
+        or has more for it to do.
+        """
+        channel, began_s = self._channel, time.monotonic()
+        self._add_all(self._scalars.wait_and_take())
+        self._has_stopped = True
+        self._processes.rest(
+            self._report(), lambda: not (channel.progress.must_stop and self.should_continue())
+        )
+        if not (channel.progress.must_stop or channel.progress.is_over):
+            self._has_stopped = False
+            self._counters.stepped_s += time.monotonic() - began_s
+            self._processes.cross(self._report())
+
+    def _await_version_0(self) -> None:
+        """If the loop has ended before version 0 is saved, wait: no work can be sent until then."""
+        channel, processes = self._channel, self._processes
+        if not channel.progress.has_begun:
+            log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self.name)
+        unreachable_s = 0.0  # counted in naps, so that all processes give up together
+        while not (channel.progress.has_begun or channel.over or channel.cause):
+            if processes.must_leave(self.notice.is_given) or unreachable_s > VERSION_0_OUTAGE_S:
+                return
+            processes.wait(self._report(), lambda: False, VERSION_0_NAP_S)
+            unreachable_s = unreachable_s + VERSION_0_NAP_S if channel.trouble else 0.0
+
+    def _await_final_model(self) -> None:
+        """If the run is over, install its final model, or raise. A loop that went on training
+        meanwhile could reach its own end, and save an old model as the result.
+        """
+        is_over = self._channel.progress.is_over or self.has_ended
+        if is_over and not self._has_final_model:
+            self._wait_for(lambda: False, math.inf)  # the core gives up if nothing arrives
+            self.should_continue()
+
+    def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:
+        """Declare that the tensors passed to `join` are copies of another framework's tensors.
+
+        `step` and `close` call `refresh` with the names of the copies that need updating.
+        """
+        self._model.refresh = refresh
+
+    def _report(self) -> StepReport:
+        """The report for the driver and this learner's other processes."""
+        counters = self._counters
+        within_s = self._sending_s() if self.notice.is_given else math.inf
+        tokens = counters.tokens if self.data_group.counts_tokens else 0
+        ahead = 0 if self._has_stopped else self._processes.steps_ahead
+        lease, num_ahead = (self._rows.reader.lease, self._rows.num_ahead) if self._rows else (0, 0)
+        counts = counters.step, tokens, counters.step_s
+        received = self.received._replace(skipped=counters.skipped)
+        return StepReport(*counts, within_s, counters.metrics, ahead, lease, num_ahead, received)
+
+    def _sending_s(self) -> float:
+        """How long the remaining work may take. It is up to a round, and may have to wait for the
+        previous one.
+        """
+        return self._who.leave_s + 2 * self._channel.progress.sync_interval * self._counters.step_s
+
+    def _leaving_s(self) -> float:
+        """How long it may take from a signal to the goodbye. Steps vary, so allow for one more."""
+        steps_s = (self._processes.steps_ahead + 1) * self._counters.step_s
+        return steps_s + self._sending_s() + GOODBYE_S
+
+    def _count(self, tokens: Scalar, loss: Scalar | None) -> None:
+        counters = self._counters
+        now_s = time.monotonic()
+        if counters.stepped_s:
+            took_s = now_s - counters.stepped_s
+            known_s = counters.step_s or took_s
+            counters.step_s = known_s + STEP_TIME_SHARE * (took_s - known_s)
+        else:
+            site.tell("stepped")
+        counters.step += 1
+        if not self._has_trained and counters.step >= TRAINED_STEPS:
+            # It isn't this site's fault if nothing is merged because the syncer is away.
+            self._has_trained = bool(self._channel.progress.settled or self._channel.trouble)
+            if self._has_trained:
+                site.tell("trained")
+        counters.stepped_s = now_s
+        metrics, self._shown = self._shown, {}
+        if loss is not None:
+            metrics["loss"] = loss
+            if isinstance(loss, Tensor) and loss.requires_grad:
+                metrics["loss"] = loss.detach()  # don't keep the autograd graph alive
+        on_device = metrics and any(
+            isinstance(metric, Tensor) and not metric.is_cpu for metric in metrics.values()
+        )
+        if type(tokens) is int and not on_device and not self._scalars:
+            self._add(tokens, metrics)
+            return
+        self._scalars.give({"": tokens, **metrics})  # no metric has an empty name
+        self._add_all(self._scalars.take())
+
+    def _add_all(self, groups: Iterable[dict[str, float]]) -> None:
+        for metrics in groups:
+            self._add(metrics.pop(""), metrics)
+
+    def _add(self, tokens: float, metrics: Mapping[str, Scalar]) -> None:
+        tokens = round(tokens)
+        if tokens < 0 or not (tokens or self._counters.tokens):
+            raise ValueError(
+                f"step(tokens={tokens}): a step without tokens can't be merged. Pass the total "
+                "token count across micro-batches, or applied=False for a skipped step. If you "
+                "pass a Trainer's num_input_tokens_seen, set include_num_input_tokens_seen. With "
+                "atoll.attach, pass the same model that the loop calls"
+            )
+        if len(self._first_tokens) < FIRST_STEPS:
+            # A running total would end the run early, and the syncer can't detect it if all sites
+            # make the same mistake. We can: each step adds roughly the first value.
+            self._first_tokens.append(tokens)
+            first = self._first_tokens
+            grows = all(more - less > first[0] / 2 for less, more in pairwise(first))
+            if len(first) == FIRST_STEPS and grows:
+                raise ValueError(
+                    f"step(tokens=...) got {', '.join(map(str, first))} in its first steps: that "
+                    "looks like a running total. Pass only this step's token count"
+                )
+        self._counters.tokens += tokens
+        if metrics:  # make a new mapping, because the driver may be reading the old one
+            self._counters.metrics = {**self._counters.metrics, **metrics}
+
+    # ------------------------------------------------------------ data
+
+    def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
+        """The indices for this site, with `reserve` leased rows at hand if the run has any."""
+        if self._rows is not None and self._rows.num_rows == num_rows:
+            return self._rows
+        run_order = EpochOrder(num_rows, self.run_seed)
+        rows = SharedRows(self._channel, run_order, EpochOrder(num_rows, self.data_seed))
+        num_shared = self._who.terms.dataset_items
+        if num_shared not in (0, num_rows):
+            log.warning(OTHER_SIZE, num_shared, num_rows)
+        elif self._channel.progress.lease_items:
+            self._rows = rows
+            rows.reserve(reserve)
+            self._processes.cross(self._report())
+            self._wait_for(rows.has_reserve, FIRST_LEASE_S)
+        return rows
+
+    @property
+    def ignores_leases(self) -> bool:
+        """Whether the run hands out this site's rows, as its plan asks, but it has drawn none."""
+        has_leases = self._channel.progress.lease_items and not self._who.terms.dataset_items
+        is_drawing = self._rows is not None and self._rows.is_used
+        # Of several processes, the first may be the only one that reads.
+        return bool(has_leases) and not is_drawing and self._processes.driver is not None
+
+    @property
+    def repeated_items(self) -> int:
+        """How many items were repeated because no shared ones were available."""
+        return self._rows.repeats if self._rows else 0
+
+    def _wait_for(self, is_there: Callable[[], bool], limit_s: float) -> None:
+        """Wait between two steps until `is_there()` is true, or the loop has to end."""
+        self._processes.wait(
+            self._report(), lambda: is_there() or not self.should_continue(), limit_s
+        )
+
+    # ------------------------------------------------------------ evaluation and progress
+
+    @contextmanager
+    def busy(self, what: str) -> Iterator[None]:
+        """Announce a long pause, so that the run doesn't wait: `with learner.busy("saving"):`."""
+        began_s, stepped_s = time.monotonic(), self._counters.stepped_s
+        self._tell(ev.Busy(what or "busy"))
+        self._is_busy = True
+        try:
+            yield
+        finally:
+            self._is_busy = False
+            if stepped_s:  # don't count the pause as part of a step
+                self._counters.stepped_s = stepped_s + time.monotonic() - began_s
+            self._tell(ev.BusyOver())
+
+    @contextmanager
+    def merged(self, what: str = "evaluation") -> Iterator[None]:
+        """Use the merged model inside this `with` block, to evaluate or save it.
+
+        This learner's own latest work is set aside, and restored when the block ends. With
+        several processes, all of them must enter the block between the same two steps.
+
+        On slow links, the first merge may take hundreds of steps. Until every fragment has had one,
+        the block keeps this learner's own model. Otherwise early stopping would see no progress,
+        and save the untrained model.
+        """
+        operations, run = self._processes.operations, self._channel.progress
+        is_slow = not run.has_begun or run.sync_interval > self._who.terms.protocol.H
+        is_untrained = min(operations.versions) == 0 and not run.is_over
+        with self.busy(what):
+            operations.settle()
+            with (
+                nullcontext() if is_slow and is_untrained else self._model.showing(operations.shard)
+            ):
+                yield
+
+    def keep_alive(self) -> None:
+        """Show that the loop is still working, during an evaluation or anything else without steps.
+
+        A site that shows no life for an hour is stopped. Under `attach` and with a trainer, every
+        forward pass calls this.
+        """
+        self._channel.signs_of_life += 1
+
+    def keep_alive_by(self, count: Callable[[], int]) -> None:
+        """Take any change of this count as a call of `keep_alive`. Another thread reads it."""
+        self._channel.other_signs.append(count)
+
+    @property
+    def num_steps(self) -> int:
+        """The steps that this process has taken."""
+        return self._counters.step
+
+    @property
+    def misses_steps(self) -> bool:
+        """Whether an unannounced pause has lasted long enough for the syncer to notice."""
+        patience_s = self._who.terms.protocol.busy_after_steps * self._counters.step_s
+        return not self._is_busy and time.monotonic() - self._counters.stepped_s >= patience_s
+
+    @property
+    def progress(self) -> float:
+        """The run's progress from 0 to 1, for learning-rate schedules.
+
+        It counts what all sites have trained. Only a rollback lowers it, or a run that grows
+        longer. Between two messages, this learner's own steps are added to both the work done and
+        the budget: after 600 of 1,000 steps and 50 more of its own, progress is 650 / 1,050. This
+        way it never reaches 1 before the run is over, even if the learner is disconnected.
+        """
+        run, counters = self._channel.progress, self._counters
+        if run.budget > 0:
+            own = max(0, counters.step - run.done_step) * run.step_share
+            share = (run.done + own) / (1 + own)
+            went_back = run.merged < counters.merged or run.budget > counters.budget
+            counters.merged, counters.budget = run.merged, run.budget
+            counters.progress = share if went_back else max(counters.progress, share)
+        return counters.progress
+
+    def read_assignment(self) -> Assignment:
+        """What this site does with the job that it has stated. Above all, its `accumulation`."""
+        self.has_read_assignment = True
+        return (self._who.plan or Plan()).assignment
+
+    def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
+        """The learning rate and Adam's beta1 for the next step, given the config's.
+
+        Atoll scales a torch optimizer by itself. Use this for any other, and name its kind in
+        `Job.optimizer`.
+        """
+        factor, power, limit, _ = self._channel.progress.scaling
+        ceiling = (self._who.plan or Plan()).remarks.rate_ceiling or math.inf
+        return scaled_rate(min(rate, limit), factor, ceiling), beta1**power
+
+    @property
+    def terms(self) -> RunTerms:
+        """The run's settings."""
+        return self._who.terms
+
+    @property
+    def run_steps(self) -> int:
+        """The run's length in steps, over all learners; 0 if its budget is in tokens."""
+        run = self._channel.progress
+        return run.budget if run.in_steps else 0
+
+    @property
+    def heard(self) -> RunProgress:
+        """What the run has told this site. All of its processes have the same between two steps."""
+        return self._channel.progress
+
+    def exchange(self, plain: Any) -> list[Any]:
+        """Gather a value from each of the site's processes. All call this at the same step."""
+        return self._processes.ranks.exchange(plain)
+
+    @property
+    def were_weights_replaced(self) -> bool:
+        """Whether something else than a step has changed the model since the last step."""
+        return self._spots.were_weights_replaced()
+
+    @property
+    def unmerged_share(self) -> float:
+        """This learner's work that isn't merged yet, as a share of the run's length."""
+        run = self._channel.progress
+        return max(0, self._counters.step - run.settled) * run.step_share
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run itself is over, rather than only this learner's part in it."""
+        return self._channel.over is not None and self._channel.over.code == ENDED
+
+    @property
+    def version(self) -> int:
+        """The version of this learner's model: the sum of its fragments' versions. You can compare
+        it with what `FollowedRun.refresh` returns.
+        """
+        return sum(self._processes.operations.versions)
+
+    @property
+    def loss(self) -> float | None:
+        """The most recent loss, or None if there is none yet."""
+        loss = self._counters.metrics.get("loss")
+        return None if loss is None else float(loss)
+
+    @property
+    def why_over(self) -> str:
+        """Why `step()` returned False. Empty if it hasn't yet, or if a signal was the cause."""
+        over = self._channel.over
+        return "" if over is None else str(over)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether `step()` returned False because the syncer was away for too long."""
+        over = self._channel.over
+        return over is not None and over.code == ALONE
+
+    @property
+    def incarnation(self) -> int:
+        """A number that is unique in the run, and increases whenever this learner rejoins."""
+        return self._channel.incarnation
+
+    @property
+    def run_seed(self) -> int:
+        """A seed that is the same at all sites."""
+        return self._who.seed("data")
+
+    @property
+    def data_seed(self) -> int:
+        """A seed for shuffling your data. It differs between learners and changes on restart."""
+        return self._who.own_seed(f"{self.name}/{self.incarnation}")
+
+    # ------------------------------------------------------------ joining and leaving
+
+    def enter_run(self, limit_s: float) -> str:
+        """Join and install every fragment. Returns why that failed, or "" on success."""
+        # If a loop ends without `close`, leave before the interpreter stops the threads.
+        atexit.register(self._close_at_exit)
+        site.allow_for_leaving(self._leaving_s)
+        self._processes.operations.start()
+        if self._processes.driver is not None:
+            self._processes.driver.start()
+        why = "interrupted"
+        try:
+            why = self._processes.wait_until_joined(limit_s)
+        finally:
+            if why:
+                self.close(0.0, "it couldn't join", is_done=False)
+        if not why and self.why_over:
+            self._processes.install_final(self._report())
+        return why
+
+    def _tell(self, event: object) -> None:
+        """Send an event to the driver, if it runs in this process."""
+        if self._processes.driver is not None:
+            self._processes.driver.tell(event)
+
+    def close(
+        self,
+        limit_s: float | None = None,
+        why: str = "the loop is over",
+        *,
+        is_done: bool = True,
+    ) -> None:
+        """Send any remaining work and leave the run. Exiting the `with` block does this for you.
+
+        `limit_s` is how long that may take; the default is `SiteOptions.leave_s`, plus the time
+        that slow links need. Pass `is_done=False` if the run should expect this learner back.
+        """
+        if self.is_closed or forks.num_forks != self._num_forks:
+            return
+        if is_done and limit_s is None:
+            try:
+                self._await_version_0()
+                self._await_final_model()
+            except BaseException:
+                self.close(0.0, why, is_done=False)
+                raise
+        self.is_closed = True
+        has_loop_ended = is_done and not (self.why_over or self.notice.is_given)
+        self._report_end_of_loop(has_loop_ended)
+        for hook in self.hooks:
+            hook.remove()
+        atexit.unregister(self._close_at_exit)
+        processes = self._processes
+        in_order = limit_s is None or limit_s > 0
+        if limit_s is None:
+            limit_s = self._sending_s()
+        if self.notice.is_given:
+            why, is_done = f"it received {self.notice.name}", False
+            log.info("%s: %s", self.name, why)
+        try:
+            if in_order and not self.why_over and self.were_weights_replaced:
+                log.warning(NOT_TRAINED, self.name)
+                self._tell(ev.LeaveAsked(why, 0.0, is_done))
+                limit_s = 0.0
+            if in_order:  # even if no time is left, because other processes are waiting
+                self._add_all(self._scalars.wait_and_take())
+                processes.leave(self._report(), ev.LeaveAsked(why, limit_s, is_done))
+            if is_done or in_order:
+                processes.say_goodbye()
+        finally:  # even after Ctrl-C
+            self._tell(ev.LeaveAsked(why, 0.0, is_done))  # leave now, even mid-upload
+            processes.stop(GOODBYE_S, is_in_order=limit_s > 0)
+            self._model.before_writing()
+            self._model.release()
+            if self.has_ended:
+                # `atoll down` uses the model's copy if the syncer's disk is lost.
+                processes.operations.saved.finish(keeps=site.is_under_up())
+            self.notice.forget()
+            if self.has_ended:
+                site.report(RunEnded())
+            site.tell("left")
+        if limit_s > 0:
+            self._channel.check()
+
+    def _report_end_of_loop(self, has_ended_itself: bool) -> None:
+        """`atoll run` doesn't repeat a finished training, or one that fails at the same step."""
+        error = sys.exception() or getattr(sys, "last_value", None)
+        run = self._channel.progress
+        position = position_of(self._who.plan, self.num_steps, round(self.progress * run.budget))
+        if has_ended_itself:
+            # A script may catch an error, and exit. So only a `close` of its own proves anything.
+            site.report(self.part_done(error is None and not self._is_exiting, position))
+        elif self.notice.is_given:
+            site.report(Preempted())
+        elif not (self.why_over or PEER_IS_GONE.search(repr(error))):
+            site.report(Crashed(position))
+
+    def part_done(self, is_certain: bool = True, position: str = "") -> PartDone:
+        """The outcome for `atoll run` if the loop has ended by itself."""
+        ends_run = site.is_under_up() or not self._who.terms.has_length
+        return PartDone(self.num_steps, is_certain, ends_run, position)
+
+    def _limit_after(self, error: BaseException | None) -> float | None:
+        """The `limit_s` for `close` after `error` ended the loop.
+
+        Returns 0 (send nothing more) if the remaining work may be corrupted or this learner's other
+        processes may be gone. Ctrl-C by itself doesn't corrupt the work.
+        """
+        failed = error is not None and not isinstance(error, KeyboardInterrupt)
+        return 0.0 if failed or self._is_crossing or not self._processes.can_leave_alone else None
+
+    def _close_at_exit(self) -> None:
+        """Close when the process ends."""
+        error, self._is_exiting = getattr(sys, "last_value", None), True
+        self.close(self._limit_after(error), "the process is exiting", is_done=error is None)
+
+    def exit_block(self, error: BaseException | None) -> bool:
+        """Close at the end of the script's `with` block. Returns whether to suppress `error`."""
+        if error is None or isinstance(error, TrainingOver):
+            self.close()
+            return error is not None
+        is_clean_exit = isinstance(error, SystemExit) and not error.code
+        if is_clean_exit or isinstance(error, KeyboardInterrupt):
+            self._processes.say_goodbye()
+        with suppress(DriverDiedError):  # the loop's own exception matters more
+            why = f"its loop raised {type(error).__name__}"
+            self.close(self._limit_after(error), why, is_done=False)
+        return False
