@@ -96,6 +96,48 @@ def test_workload_only_imports_the_interface_of_the_method() -> None:
     assert_none(listed(sources("core/workload"), lambda tree, _: rules.past_the_interface(tree)))
 
 
+READERS_OF_FOREIGN_TEXT = {
+    "common/links/control_link.py": "the errors of websockets",
+    "common/store/bucket.py": "the errors of obstore",
+    "launcher/config/run_file.py": "the errors of tomllib",
+    "launcher/engines/k8s.py": "the output of kubectl",
+    "launcher/engines/shell.py": "the output of ssh",
+    "launcher/engines/sky.py": "the output of sky",
+    "launcher/site_news.py": "a command's log, from which it picks the lines to show",
+    "learner/distributed/ranks.py": "the errors of torch.distributed",
+    "syncer/merger/on_ray.py": "the errors of Ray",
+    "demo/device_trial.py": "the errors of torch",
+    "demo/trainer/loop.py": "the errors of torch",
+}
+
+
+def test_no_code_reads_a_sentence() -> None:
+    """Problems are types (`core/problems.py`), so that any message can be reworded safely."""
+    constants = {name for path in sources() for name in rules.sentence_constants(parse(path))}
+    excused = {SOURCE / name for name in READERS_OF_FOREIGN_TEXT}
+    readers = {path for path in sources() if [*rules.reading_sentences(parse(path), constants)]}
+    others = sorted(readers - excused)
+    assert_none(listed(others, lambda tree, _: rules.reading_sentences(tree, constants)))
+    assert excused <= readers, "remove the files that no longer need an exception"
+
+
+@pytest.mark.parametrize(
+    ("code", "is_found"),
+    [
+        ("UNREACHABLE in error.why", True),
+        ("state.ending != UNREACHABLE", True),
+        ("status['why'] == 'the run is over'", True),
+        ("'timeout' in str(error)", True),
+        ("reason.sentence.startswith('the run')", True),
+        ("re.sub(pattern, advice, health['why'])", True),
+        ("why != last_why", False),
+        ("reason.code == ENDED", False),
+    ],
+)
+def test_rule_finds_code_that_reads_a_sentence(code: str, is_found: bool) -> None:
+    assert bool([*rules.reading_sentences(ast.parse(code), {"UNREACHABLE"})]) == is_found
+
+
 def test_method_knows_nothing_about_jobs() -> None:
     """It only passes on the messages that contain them."""
     about_jobs = ("job", "plans", "placeholders", "quality", "received", "scaling")

@@ -17,6 +17,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.invite import invite_to, read_invite, write_invite
 from atoll.common.protocol.passes import new_secret
 from atoll.common.watcher import Poll, Watcher
+from atoll.core import problems
 from atoll.launcher.config.run_folder import RunFolder, free_port
 from atoll.launcher.config.template import run_file_text
 from cli.served import command, served
@@ -83,7 +84,8 @@ def shown(look: Poll) -> str:
     ("run", "argument"), [(".atoll/runs/reef", "reef"), ("/srv/reef",) * 2, ("s3://runs/reef",) * 2]
 )
 def test_advice_names_the_run_so_that_it_is_found(run: str, argument: str):
-    health = {**STATUS["health"], "why": "atoll remove RUN b"}
+    missing = problems.SitesMissing(("b",), ("b",), can_remove=True)
+    health = {**STATUS["health"], "problems": [problems.encode(missing)]}
     line = first_line(Poll(STATUS | {"health": health}), "reef", Path(run))
     assert line.endswith(f"atoll remove {argument} b")
 

@@ -80,7 +80,8 @@ def test_marked_loop_is_suspended_until_its_second_site_has_come(capsys: Capture
     script, sites = "loop.py --resume --max_steps {length:256}", {"a": "", "b": "--needs go"}
     assert up(script, run="max_away_s = 3\nmax_held_s = 6", **sites) == SUSPENDED
     text = said(capsys)
-    assert "it has waited 6 s for b" in text and "raise max_held_s" in text and REPEAT in text
+    assert "it has waited 6 s for b" in text and "raise max_held_s" in text
+    assert text.count(REPEAT) == 1
     assert 45 <= percent_merged(text) <= 50
     Path("go").touch()
     assert up(script, run="max_away_s = 3\nmax_held_s = 600", **sites) == COMPLETE

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from atoll.core import problems
+from atoll.core.advice import Audience, explain
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.core import (
     ANSWER_S,
@@ -105,6 +107,22 @@ def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on(
     actions = up.see(1, status(), b=FAILED)
     assert actions == [ToPart("show_failure", "b"), ToPart("give_up", "b")]
     assert up.see(1, status()) == []
+
+
+def test_problem_of_several_sites_is_explained_once() -> None:
+    core, problem = Up("following").core, problems.SameBatches("a", "b")
+    first, second = (core.explain_once(problems.encode(problem), name) for name in "ab")
+    assert first == explain(problem, Audience("up", core.repeat))
+    assert second and first not in second
+
+
+def test_run_that_the_syncer_has_stopped_gets_one_message_with_advice_for_up() -> None:
+    up, problem = Up("sites"), problems.SameBatches("a", "b")
+    up.core.last_event_at = 0.0
+    stopped = status(stopped_why="by hand", stopped_problem=problems.encode(problem))
+    stopped["events"] = [(1.0, "stopped", "", "the same problem")]
+    why = f"the run is stopped: {explain(problem, Audience('up', up.core.repeat))}"
+    assert up.see(1, stopped, a=FAILED, b=FAILED) == [Fail("", why)]
 
 
 def test_every_crash_is_shown() -> None:

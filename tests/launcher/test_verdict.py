@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from atoll.common.observe.account import Account
-from atoll.core.troubles import MISSING, sentence
+from atoll.core import problems
+from atoll.core.troubles import MISSING, problem_at, sentence
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import Best, Heard, NodeState
 from atoll.launcher.verdict import as_unknown, best_checkpoint, shown_time, with_mending
@@ -42,7 +43,8 @@ def test_nobody_is_told_to_act_while_a_site_is_started_again(
     states: dict[str, PartState], asks_to_act: bool
 ) -> None:
     why = sentence(MISSING, ["b"])
-    status: Any = {"health": {"why": why}, "missing": ["b"], "troubles": {"b": why}}
+    health = {"why": why, "problems": [problems.encode(problem_at(MISSING, ["b"]))]}
+    status: Any = {"health": health, "missing": ["b"], "troubles": {"b": why}}
     assert ("REPEAT" in with_mending(status, states, "REPEAT")["health"]["why"]) == asks_to_act
 
 

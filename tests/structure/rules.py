@@ -349,3 +349,57 @@ def private_names(tree: ast.Module, public: Collection[str]) -> Iterator[Complai
         for name in names:
             if name.startswith("atoll.") and name.removeprefix("atoll.") not in public:
                 yield Complaint(node.lineno, f"{name} isn't public: add it to atoll/__init__.py")
+
+
+MESSAGE_NAME = re.compile(r"(^|_)(why|sentence|trouble|degraded|leaving)$")
+"""The names of variables, fields and keys that hold a message for people."""
+TEXT_READERS = {
+    *("startswith", "endswith", "removeprefix", "removesuffix", "replace", "find", "index"),
+    *("partition", "rpartition", "search", "match", "fullmatch", "findall", "sub"),
+}
+
+
+def _is_sentence(node: ast.AST) -> bool:
+    """Whether the node is a string literal with several words."""
+    if isinstance(node, ast.JoinedStr):
+        return any(map(_is_sentence, node.values))
+    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+    return is_text and re.search(r"[a-z] [a-z]", ast.unparse(node)) is not None
+
+
+def sentence_constants(tree: ast.Module) -> Iterator[str]:
+    """The names of a module's constants that hold a sentence."""
+    for node in tree.body:
+        if isinstance(node, ast.Assign) and _is_sentence(node.value):
+            yield from (target.id for target in node.targets if isinstance(target, ast.Name))
+
+
+def reading_sentences(tree: ast.AST, constants: Collection[str]) -> Iterator[Complaint]:
+    """No code searches a message, takes it apart, or compares it with a fixed sentence.
+
+    Comparing two messages with each other is allowed: that only avoids printing a line twice.
+    """
+
+    def is_message(node: ast.AST) -> bool:
+        if isinstance(node, ast.Call) and _last_name(node.func) == "str" and node.args:
+            return _last_name(node.args[0]) in ("error", "reason") or is_message(node.args[0])
+        if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+            return MESSAGE_NAME.search(str(node.slice.value)) is not None
+        return MESSAGE_NAME.search(_last_name(node)) is not None
+
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Compare):
+            operands = [node.left, *node.comparators]
+            is_search = isinstance(node.ops[0], ast.In | ast.NotIn) and is_message(operands[1])
+            is_read = is_search or (
+                any(map(is_message, operands)) and any(map(_is_sentence, operands))
+            )
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            if node.func.attr not in TEXT_READERS or _last_name(node.func.value) == "structs":
+                continue
+            operands = [node.func.value, *node.args]
+            is_read = any(map(is_message, operands))
+        else:
+            continue
+        if is_read or any(_last_name(operand) in constants for operand in operands):
+            yield Complaint(node.lineno, "don't read a sentence: branch on a type or a code")

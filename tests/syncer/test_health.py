@@ -9,6 +9,7 @@ import pytest
 
 from atoll.common.observe.health import LOSSES, Health
 from atoll.common.observe.merged_share import MergedShares
+from atoll.core import problems
 from atoll.core.settings import ProtocolSettings
 
 PROTOCOL = ProtocolSettings(M=2, P=2, H=8, K=1)
@@ -164,6 +165,7 @@ def test_run_without_steps_is_not_late() -> None:
 def test_known_reasons_are_reported_at_once() -> None:
     health = Health(PROTOCOL)
     full: dict[str, Any] = {"waiting": "disk full", "trouble": "disk full"}
+    full["waiting_problem"] = problems.encode(problems.CannotSave("disk full"))
     for phase in ("training", "finishing"):
         assert health.judge(0.0, status(1, 1, phase=phase, **full))["state"] == "stopped"
     assert health.judge(0.0, status(1, 1, waiting="1 of 2 are live"))["state"] == "stopped"

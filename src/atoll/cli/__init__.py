@@ -94,7 +94,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         path = f"{error.filename}: " if error.filename else ""
         fix = DISK_FIXES[error.errno]
         _report(arguments, error, f"{path}{error.strerror}", fix)
-        return 1 if fix == FREE_SPACE else 2  # whatever filled the disk may clean up again
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        return 1 if is_full else 2  # whatever filled the disk may clean up again
     except Exception as error:  # print our own errors; any other is a bug, so keep its traceback
         if not is_users_mistake(error):
             raise

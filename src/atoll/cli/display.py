@@ -83,7 +83,9 @@ class RunDisplay:
         line = f"{int(100 * progress.share)}% of the run is done"
         line = ", ".join([line, *_time_and_loss(progress)])
         why = progress.health.get("why")
-        if why:
+        # The command's last message says why a run has ended, is suspended or was stopped.
+        is_told_later = is_at_rest(progress.status) or progress.status.get("stopped_why")
+        if why and not is_told_later:
             line += f": {why}"
         self.console.print(Text(line), soft_wrap=True)
 

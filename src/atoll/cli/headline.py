@@ -34,12 +34,17 @@ MAX_SITES = 16
 
 def headline(status: Status) -> str:
     """The one-line summary, such as "degraded for 3 min, 24%, 2 h 10 min left: ..."."""
+    return ": ".join(filter(None, headline_parts(status)))
+
+
+def headline_parts(status: Status) -> tuple[str, str]:
+    """The two parts of the headline: the run's state, and its explanation, which may be empty."""
     health = status["health"]
     text = str(health["state"])
     if is_at_rest(status):
-        return f"{text}: {summary(status)}"
+        return text, summary(status)
     if text == "unknown":
-        return f"unknown, last at {health['progress']:.0%}: {health['why']}"
+        return f"unknown, last at {health['progress']:.0%}", health["why"]
     if health["state"] in ("degraded", "stopped") and health["for_s"] >= 1:
         text += f" for {short_duration(health['for_s'])}"
     if health["state"] != "starting" and status.get("length") != "unknown":
@@ -48,7 +53,7 @@ def headline(status: Status) -> str:
         text += f", {short_duration(health['left_s'])} left"
     if health["state"] == "stopped" and health["last_merge_s"] is not None:
         text += f", last merge {short_duration(health['last_merge_s'])} ago"
-    return f"{text}: {health['why']}" if health["why"] else text
+    return text, health["why"]
 
 
 def summary(status: Status) -> str:

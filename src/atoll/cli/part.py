@@ -27,8 +27,8 @@ def part(
     if not probe:
         take_over(file.parent, 2 * LEAVE_S)
     if own.is_syncer:
-        code, why, _ = keep_syncer(own, file.parent)
+        reason = keep_syncer(own, file.parent)
     else:
-        code, why, _ = keep_site(own, file.parent, probe)
-    print(f"atoll: {why}", file=sys.stderr)
-    raise typer.Exit(code)
+        reason = keep_site(own, file.parent, probe)
+    print(f"atoll: {reason.why}", file=sys.stderr)
+    raise typer.Exit(reason.code)

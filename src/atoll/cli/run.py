@@ -92,7 +92,7 @@ def run(
         command = _divided(command, found)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
     program = SiteProgram(line, found, place, name, checkpoint)
-    code, why, _ = Supervisor(program, Restarts(may_move=True), StateFile()).run()
+    code, why, *_ = Supervisor(program, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
         print_json({"command": "run", "name": name, "code": code, "why": why})

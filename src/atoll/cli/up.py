@@ -25,10 +25,10 @@ from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.common.observe.status import is_at_rest, outcome_in
+from atoll.core import problems
+from atoll.core.advice import Audience, explain
 from atoll.core.settings import SettingsError
 from atoll.core.states import Outcome
-from atoll.core.workload.verdict import TO_CONTINUE
-from atoll.launcher.advice import REPEAT, under_up
 from atoll.launcher.config.run_folder import (
     RunFolder,
     file_of_run,
@@ -49,7 +49,7 @@ from atoll.launcher.progress import Progress
 from atoll.launcher.rescue import LogLostError
 from atoll.launcher.survey import Survey
 from atoll.launcher.up import Launch
-from atoll.launcher.verdict import best_checkpoint
+from atoll.launcher.verdict import REPEAT, best_checkpoint
 from atoll.launcher.wanted import Wanted
 
 MOST_CHANGES = 5
@@ -256,10 +256,11 @@ def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> N
         }
         print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
     elif outcome == "suspended":
-        why = f"is suspended: no site is left. See `atoll logs {file.name} SITE`. {TO_CONTINUE}"
+        problem = problems.RunSuspended(f"no site is left. See `atoll logs {file.name} SITE`")
+        why = f"is suspended: {explain(problem, Audience('up', launched.wanted.repeat))}"
         if is_at_rest(status):
             why = headline(status)
-        print(f"run {file.name!r} {under_up(why, launched.wanted.repeat)}")
+        print(f"run {file.name!r} {why}")
         print(
             *summary_lines(status),
             f"to end it with the model that it has: {_down(launched)}",

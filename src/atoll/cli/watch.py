@@ -22,7 +22,7 @@ from atoll.cli.headline import (
     COLOURS,
     as_argument,
     figures,
-    headline,
+    headline_parts,
     next_step,
     summary_lines,
     truncated,
@@ -32,8 +32,9 @@ from atoll.cli.quantities import short_duration
 from atoll.cli.summary import has_verdict, is_over, summary
 from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import saved
-from atoll.common.observe.status import Status
+from atoll.common.observe.status import Status, worded_for
 from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
+from atoll.core.advice import Audience
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, watcher_at
 from atoll.launcher.overview import looking_at
@@ -133,25 +134,29 @@ def open_dashboard(watcher: Watcher, run: Path) -> None:
 
 def first_line(poll: Poll, name: str, run: Path) -> str:
     """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
+    return ": ".join(filter(None, _state_and_why(poll, name, run)))
+
+
+def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
+    """The two parts of `first_line`. The second may be empty."""
+    unknown = f"run '{name}' unknown"
     if poll.answers or is_over(poll) or (has_verdict(poll) and not poll.is_store_at_fault):
-        # The syncer's advice says RUN where a command needs the run.
-        return f"run '{name}' {headline(poll.status)}".replace(" RUN ", f" {as_argument(run)} ")
+        status = worded_for(poll.status, Audience("run", run=as_argument(run)))
+        state, why = headline_parts(status)
+        return f"run '{name}' {state}", why
     if poll.is_store_at_fault:
-        return f"run '{name}' unknown: {poll.why}"
+        return unknown, poll.why
     if not poll.silent_s:  # the first unanswered poll
-        return (
-            f"run '{name}' unknown: no syncer is responding ({poll.why}); start one if none is "
-            "running"
-        )
+        return unknown, f"no syncer is responding ({poll.why}); start one if none is running"
     fix = "the run may be over. If not, its sites are still training: restart the syncer"
     since = f"its syncer hasn't answered for {short_duration(poll.silent_s)}"
-    return f"run '{name}' unknown: {since} ({poll.why}); {fix}"
+    return unknown, f"{since} ({poll.why}); {fix}"
 
 
 def view(poll: Poll, name: str, run: Path) -> Group:
     """What the terminal shows."""
     style = COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
-    first, _, why = first_line(poll, name, run).partition(": ")
+    first, why = _state_and_why(poll, name, run)
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end

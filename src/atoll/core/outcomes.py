@@ -41,6 +41,8 @@ class SentHome:
     """The run is suspended, or has stopped this site because its work doesn't count."""
 
     why: str
+    encoded_problem: str = ""
+    """The facts behind `why`, if it describes a problem (`problems.encode`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,8 @@ class Refused:
     """A mistake that a restart won't cure."""
 
     why: str
+    encoded_problem: str = ""
+    """The facts behind `why`, if it describes a problem (`problems.encode`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +80,10 @@ def outcome_of(reason: Reason, failed: bool, may_restart: bool = False) -> SiteO
     if not failed:
         return RunEnded() if reason.code == ENDED else None
     if reason.code in (SUSPENDED, STALLED):
-        return SentHome(str(reason))
+        return SentHome(str(reason), reason.encoded_problem)
     if reason.code == HUNG:
         return Crashed(why=str(reason), is_hung=True)
-    return Crashed() if may_restart else Refused(str(reason))
+    return Crashed() if may_restart else Refused(str(reason), reason.encoded_problem)
 
 
 def position_of(plan: Plan | None, own_steps: int, run_step: int) -> str:

@@ -5,7 +5,10 @@ Reasons are compared by code only, because the numbers in a sentence may differ 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, Audience, explain
 
 ENDED = "ended"
 REPLACED = "replaced"
@@ -34,6 +37,23 @@ class Reason:
 
     code: str
     sentence: str = field(compare=False, default="")
+    encoded_problem: str = field(compare=False, default="")
+    """The facts behind the sentence, if its advice depends on the audience (`problems.encode`)."""
+
+    @staticmethod
+    def of(code: str, problem: problems.Problem) -> Reason:
+        """A reason that keeps a problem's facts. Its sentence is for a run started by hand."""
+        return Reason(code, explain(problem, BY_HAND), problems.encode(problem))
+
+    @property
+    def problem(self) -> problems.Problem | None:
+        """The problem that this reason was made of, if any."""
+        return problems.decode(self.encoded_problem)
+
+    def worded_for(self, audience: Audience) -> Reason:
+        """This reason, with the advice for another audience in its sentence."""
+        problem = self.problem
+        return self if problem is None else replace(self, sentence=explain(problem, audience))
 
     def __str__(self) -> str:
         return self.sentence or self.code

@@ -33,7 +33,7 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How a run has ended. `why` is for people, and says how to continue a suspended run."""
+    """How a run has ended. `why` is for people."""
 
     outcome: Outcome
     why: str

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, explain
 from atoll.core.reasons import OLD_COPY
 from atoll.core.wording import enumerated
 
@@ -31,16 +33,20 @@ CAUSES = {
     TOO_SLOW: "the link of {who} is too slow to wait for, so little of its work may be merged. "
     "Give it a faster link, or stop it",
     UNMERGED: "little of the recent training of {who} has reached the model. See its log",
-    MISSING: "missing {who}. Check the affected machines and their logs. If a site isn't coming "
-    "back: atoll remove RUN {first}",
-    ALL_MISSING: "missing {who}. Check the affected machines and their logs",
 }
-"""The message for each cause code, most important first."""
+"""The message for each cause code whose advice is the same for every audience."""
 TOLD = (UNSENT, LOSSY)
 """Problems that only the learner itself can see. It reports them to the syncer."""
 
 
+def problem_at(code: str, sites: Mapping[str, str] | Sequence[str]) -> problems.Problem:
+    """The problem for a cause at these sites. If `sites` is a mapping, its values are shown."""
+    labels = tuple(sites.values() if isinstance(sites, Mapping) else sites)
+    if code in (MISSING, ALL_MISSING):
+        return problems.SitesMissing(tuple(sites), labels, can_remove=code == MISSING)
+    return problems.SameForAll(CAUSES[code].format(who=enumerated(labels)))
+
+
 def sentence(code: str, sites: Mapping[str, str] | Sequence[str]) -> str:
-    """The message for a cause at these sites. If `sites` is a mapping, its values are shown."""
-    shown = list(sites.values() if isinstance(sites, Mapping) else sites)
-    return CAUSES[code].format(who=enumerated(shown), first=next(iter(sites)))
+    """The message of `problem_at`, for a run that was started by hand."""
+    return explain(problem_at(code, sites), BY_HAND)

@@ -23,14 +23,15 @@ from typing import Literal
 
 from atoll.common.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
 from atoll.common.observe.status import Status, outcome_in
+from atoll.core import problems
+from atoll.core.advice import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING, TRAINING, Outcome
 from atoll.core.workload.changes import HEADING
-from atoll.launcher.advice import REPEAT, under_up
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.verdict import OLD_S, UNKNOWN, as_unknown, with_mending
+from atoll.launcher.verdict import OLD_S, REPEAT, UNKNOWN, as_unknown, with_mending
 
 POLL_S = 0.25
 CALM = 5
@@ -122,6 +123,8 @@ class LaunchCore:
     _failing_since_s: dict[str, float] = field(default_factory=dict)
     _silent: set[str] = field(default_factory=set)
     _shown: set[object] = field(default_factory=set)
+    _first_with: dict[problems.Problem, str] = field(default_factory=dict)
+    """For each problem that has been shown, the site that it was shown for."""
     _idle_since_s: float = math.inf
     """Since when no site has been left."""
 
@@ -162,6 +165,19 @@ class LaunchCore:
     def state_of(self, name: str) -> PartState:
         """What was last seen of a part."""
         return self.states.get(name, NOT_THERE)
+
+    def explain_once(self, encoded_problem: str, name: str) -> str:
+        """The message for a problem of the site `name`; empty if there is no problem.
+
+        If the problem has already been shown for another site, the message only refers to that.
+        """
+        problem = problems.decode(encoded_problem)
+        if problem is None:
+            return ""
+        if problem in self._first_with:
+            return f"see the problem of {self._first_with[problem]} above"
+        self._first_with[problem] = name
+        return explain(problem, Audience("up", self.repeat))
 
     def due(self) -> list[Part]:
         """The parts to start. One that runs with the same stamp is left alone."""
@@ -229,7 +245,8 @@ class LaunchCore:
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(seen, SYNCER in answered)]
         if self.was_stopped:
-            return [Fail("", f"the run is stopped: {under_up(self.status['stopped_why'])}")]
+            why = self.explain_once(self.status.get("stopped_problem", ""), "the run")
+            return [Fail("", f"the run is stopped: {why or self.status['stopped_why']}")]
         if self.stage == "sites":
             return [*actions, *self._await_sites(seen.now_s, answered)]
         return [*actions, *self._follow(seen, before, answered)]
@@ -256,12 +273,14 @@ class LaunchCore:
         yield from self._warn("run", status.get("site_warnings", ()))
         for at, kind, who, what in status.get("events", ()):
             is_expected = who in self.starting if who else is_our_doing or have_loops_ended
+            # If the syncer has stopped the sites, their failure says why.
+            is_expected |= kind == STOPPED and bool(status.get("stopped_why"))
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
-                name = SYNCER if kind == "restarted" else who or "run"
+                name = "" if kind == "restarted" else who or "run"  # that text names the syncer
                 if missing and kind == status["health"]["state"]:  # it may be mending itself
                     yield Show(name, f"{kind}: {status['health']['why']}")
                 else:
-                    yield Show(name, what.removeprefix("the syncer "))
+                    yield Show(name, what)
             self.last_event_at = max(self.last_event_at, at)
 
     def _take_states(self, seen: Answers) -> Iterator[Action]:

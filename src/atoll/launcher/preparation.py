@@ -19,12 +19,11 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from atoll.common.protocol.site import MARKS
+from atoll.common.protocol.site import MARKS, PROBE_FAILED
 from atoll.launcher import parts as making
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError, PartError, SeveralErrors
-from atoll.launcher.node.keeper import UNREACHABLE
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
 from atoll.launcher.parts import Places, about, at_once
@@ -254,7 +253,7 @@ class Preparation:
         if syncer.has_store or syncer.table.address:  # the user has chosen the way
             return False
         can_forward = syncer.table.on == HERE or self._places[syncer.table.on].takes_tunnels
-        return can_forward and all(UNREACHABLE in error.why for error in self._problems)
+        return can_forward and all(error.exit_code == PROBE_FAILED for error in self._problems)
 
     def _relay(self, places: list[str]) -> None:
         """Have the sites at these places reach the syncer through this machine."""

@@ -36,7 +36,6 @@ from atoll.common.watcher import (
 from atoll.core.events import Listed
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file, delete_if_empty
-from atoll.launcher.advice import under_up
 from atoll.launcher.config.run_folder import RUNS, invite_at
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import ANSWER_S, POLL_S, Action, Answers, Fail, LaunchCore, Show, ToPart
@@ -87,7 +86,7 @@ class Launch:
 
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add an incident. It may quote another machine."""
-        what, at_s = under_up(what, self.wanted.repeat), time.monotonic() - self.began_s
+        at_s = time.monotonic() - self.began_s
         self.progress.incidents.append(Incident(at_s, name, printable(what), printable(output)))
 
     def run(self) -> Generator[Progress, None, None]:
@@ -415,14 +414,16 @@ class Launch:
         self.say(name, f"has crashed, and is started again: {why}", error if is_known else output)
 
     def _failure(self, name: str, why: str = "") -> EngineError:
-        state, log = self.core.state_of(name), self._log_of(name)
+        state, who = self.core.state_of(name), f"{name} ({self._engine(name).on})"
+        if not why and (text := self.core.explain_once(state.node.encoded_problem, name)):
+            return EngineError(f"{who}: {text}")  # its log would only repeat the problem
+        log = self._log_of(name)
         if state.is_active:
             why = why or state.node.why
         else:  # its script has printed the reason
             ours = [line for line in log.splitlines() if "atoll: " in line]
             why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
-        text = f"{name} ({self._engine(name).on}): {under_up(why, self.wanted.repeat)}"
-        return EngineError(text, crash_in(log, why))
+        return EngineError(f"{who}: {why}", crash_in(log, why))
 
     def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
         with suppress(EngineError):

@@ -10,14 +10,16 @@ import time
 from collections.abc import Mapping
 
 from atoll.common.observe.account import account_in
-from atoll.common.observe.status import HealthStatus, Status
+from atoll.common.observe.status import HealthStatus, Status, worded_for
+from atoll.core.advice import Audience
 from atoll.core.wording import enumerated
-from atoll.launcher.advice import under_up
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import Best, Heard
 
+REPEAT = "repeat this command"
+"""How `atoll up` tells its user to run it again."""
 UNKNOWN = "unknown"
 STARTING = ("setting_up", "starting", "restarting")
 OLD_S = 5.0
@@ -47,7 +49,8 @@ def with_mending(status: Status, states: Mapping[str, PartState], repeat: str) -
     """A current status, whose advice is only for what won't mend itself."""
     if "health" not in status:
         return status
-    missing, why = status.get("missing", []), under_up(status["health"]["why"], repeat)
+    status = worded_for(status, Audience("up", repeat))
+    missing, why = status.get("missing", []), status["health"]["why"]
     is_all = bool(missing) and {*status.get("troubles", ())} <= {*missing}
     if (
         is_all

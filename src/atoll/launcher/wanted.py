@@ -23,7 +23,6 @@ from atoll.common.watcher import (
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
 from atoll.launcher import parts as making
-from atoll.launcher.advice import REPEAT
 from atoll.launcher.config.run_file import read_run_file
 from atoll.launcher.config.run_folder import (
     LOOPBACK,
@@ -40,6 +39,7 @@ from atoll.launcher.experiment import Experiment
 from atoll.launcher.node.part import Part
 from atoll.launcher.parts import Places
 from atoll.launcher.survey import recorded_places
+from atoll.launcher.verdict import REPEAT
 from atoll.syncer.settings import SyncerSettings
 
 

@@ -28,6 +28,8 @@ class JoinError(LinkError):
     """This process can't join the run. The message gives the address and the reason."""
 
     retryable = False
+    encoded_problem = ""
+    """The facts behind the message, for `atoll up` (`problems.encode`)."""
 
 
 def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
@@ -42,7 +44,11 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
             return function(*args, **options)
         except JoinError as error:
             why = str(error)
-            site.report(Crashed(why=why, is_outage=True) if error.retryable else Refused(why))
+            site.report(
+                Crashed(why=why, is_outage=True)
+                if error.retryable
+                else Refused(why, error.encoded_problem)
+            )
             raise error.with_traceback(None) from error.__cause__
 
     return call

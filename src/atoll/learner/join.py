@@ -36,6 +36,8 @@ from atoll.common.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.common.protocol import AccessError, site
 from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.model_files import ModelFiles
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.core.events import JoinAsked
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.job import Assignment
@@ -57,7 +59,7 @@ from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
 from atoll.learner.model_files import files_of, was_loaded_by_name
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
-from atoll.learner.run_terms import CHECK_SYNCER, OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.run_terms import OTHER_INVITE, FirstContact, RunTerms
 from atoll.learner.runtime import LearnerRuntime, Membership
 from atoll.learner.scaled_steps import (
     REWARM_STEPS,
@@ -265,11 +267,13 @@ def _enter(learner: LearnerRuntime, channel: Channel, run: _Run, limit_s: float)
         retryable = is_temporary(channel.cause)
         raise _cannot_join(run.name, run.endpoint, why, retryable) from channel.cause
     if channel.over is not None and channel.over.code == SUSPENDED and site.is_supervised():
-        site.go_home(why)
+        site.go_home(channel.over)
     is_late = channel.over is None
     if is_late:
         why += f" (gave up after {limit_s:g} s)"
-    raise _cannot_join(run.name, run.endpoint, why, retryable=is_late) from None
+    error = _cannot_join(run.name, run.endpoint, why, retryable=is_late)
+    error.encoded_problem = channel.over.encoded_problem if channel.over else ""
+    raise error from None
 
 
 def _has_merged(ranks: Ranks | Alone, driver: LearnerDriver | None) -> bool:
@@ -518,11 +522,12 @@ def _cannot_join(
     run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
 ) -> JoinError:
     """The error to raise. It names the run, the address and the fix, if known."""
-    at = "" if endpoint is None or str(endpoint) in str(why) else f" at {endpoint}"
+    # The message of a broken link already has the address.
+    at = "" if endpoint is None or isinstance(why, LinkBrokenError) else f" at {endpoint}"
     if isinstance(why, Exception):
         retryable = is_temporary(why)
     if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
-        why = f"{why}; {CHECK_SYNCER}"
+        why = explain(problems.SyncerUnreachable(str(why)), site.audience())
     elif isinstance(why, RefusedError) and why.status == 401:
         why = OTHER_INVITE
     return JoinError(f"can't join run {run!r}{at}: {why}", retryable)

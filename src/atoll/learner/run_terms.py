@@ -21,9 +21,11 @@ from atoll.common.links.bulk_connection import Request
 from atoll.common.links.choice import transport_for
 from atoll.common.links.endpoint import Endpoint
 from atoll.common.links.transport import decoded
-from atoll.common.protocol import WireError
+from atoll.common.protocol import WireError, site
 from atoll.common.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
 from atoll.common.protocol.model_files import ModelFiles, model_files_in
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.core.backoff import next_pause_s
 from atoll.core.job import RunRules
 from atoll.core.settings import JobSettings, ProtocolSettings, SettingsError, StartSetting
@@ -33,10 +35,6 @@ from atoll.tensors.tiles import TILE_NUMEL
 
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 5.0
-CHECK_SYNCER = (
-    "check that `atoll syncer` is running there (it exits when its run has ended), and that this "
-    "machine can reach the port"
-)
 OTHER_INVITE = (
     "this invite is for another run, perhaps an earlier one with the same name: copy run.invite "
     "again from the syncer's folder"
@@ -93,11 +91,8 @@ class FirstContact:
             theirs = theirs or self.layout() or mine
         difference = first_difference(mine.comparable_to(theirs), theirs)
         if difference:
-            raise LinkError(
-                f"this model doesn't match the run: {difference}. Use the model that the run "
-                "started with, or start a new run with `atoll init FOLDER`",
-                retryable=False,
-            )
+            text = explain(problems.ModelMismatch(difference), site.audience())
+            raise LinkError(text, retryable=False)
         return theirs
 
     def send_model_files(self, files: ModelFiles) -> None:
@@ -131,9 +126,10 @@ class FirstContact:
                 if str(error) != said:
                     said = str(error)
                     until = time.strftime("%H:%M:%S", time.localtime(time.time() + left_s))
-                    is_port = isinstance(error, LinkBrokenError) and not self.endpoint.store
-                    fix = f"; {CHECK_SYNCER}" if is_port else ""
-                    log.warning("waiting for the syncer until %s: %s%s", until, said, fix)
+                    why = said
+                    if isinstance(error, LinkBrokenError) and not self.endpoint.store:
+                        why = explain(problems.SyncerUnreachable(said), site.audience())
+                    log.warning("waiting for the syncer until %s: %s", until, why)
             time.sleep(min(left_s, pause_s * random.uniform(0.5, 1.5)))
             pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 

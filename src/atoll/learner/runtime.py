@@ -262,7 +262,7 @@ class LearnerRuntime:
             outcome = outcome_of(channel.over, True, may_restart=channel.over.code == NON_FINITE)
             if isinstance(outcome, SentHome) and site.is_supervised():
                 self.close(0.0, outcome.why, is_done=False)
-                site.go_home(outcome.why)
+                site.go_home(channel.over)
             site.report(outcome or Crashed())
             raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
         if self.has_ended and not (self._has_final_model or self.is_closed):

@@ -27,6 +27,8 @@ class Link(ABC):
         """Bytes of tiles that the learner has uploaded and downloaded."""
         self.why = ""
         """Why the syncer closed this link; empty if it hasn't."""
+        self.is_revoked = False
+        """Whether the syncer closed this link because its invite was revoked."""
 
     @abstractmethod
     def send(self, frame: str) -> None:

@@ -9,19 +9,17 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+from atoll.common.protocol import site
 from atoll.common.protocol.passes import Pass
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log.entries import Revoked, Stopped
 from atoll.common.store.log.moving import moved_to
 from atoll.common.store.log.reader import Recovered, read_run
 from atoll.common.store.log.writer import take_over
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, explain
 from atoll.syncer import Refusal
 from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
-
-ANOTHER = (
-    "ask for a new one: `atoll invite RUN NAME` on the machine that created the run, or "
-    "`atoll up` again if that started this site"
-)
 
 
 class Revocations(dict[str, int]):
@@ -40,13 +38,19 @@ class Revocations(dict[str, int]):
         """Raise Refusal if a pass is no longer valid, or isn't for `learner` (if given)."""
         if 0 < pass_.ends < time.time():
             ended = time.strftime("%d %b %Y %H:%M %Z", time.localtime(pass_.ends))
-            raise Refusal(403, "expired", f"this invite expired on {ended}; {ANOTHER}")
+            raise _refusal(pass_, "expired", f"this invite expired on {ended}")
         if learner and not pass_.admits(learner):
-            text = f"this invite is for {pass_.name}, not for {learner[:64]!r}; {ANOTHER}"
-            raise Refusal(403, "name", text)
+            text = f"this invite is for {pass_.name}, not for {learner[:64]!r}"
+            raise _refusal(pass_, "name", text)
         for name in {pass_.name, learner}:
             if pass_.issued_ms <= self.get(name, -1):
-                raise Refusal(403, "revoked", f"the invite for {name} was revoked; {ANOTHER}")
+                raise _refusal(pass_, "revoked", f"the invite for {name} was revoked")
+
+
+def _refusal(pass_: Pass, code: str, why: str) -> Refusal:
+    """Refuse a pass, and say how to get a new one. `atoll up` never starts a guest."""
+    audience = BY_HAND if pass_.is_guest else site.audience()
+    return Refusal(403, code, explain(problems.InviteRefused(why), audience))
 
 
 def revocations_in(recovered: Recovered | None) -> Revocations:

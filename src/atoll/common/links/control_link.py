@@ -123,11 +123,11 @@ class ControlLink:
                     self._tell(refusal_in(403, bytes(error.response.body or b"")))
                     continue
                 where.control_lost(place, len(addresses))
-                why = _reason(error)
                 is_mute = time.monotonic() > self._unanswered_s + PING_S / len(addresses)
-                if is_mute or (isinstance(error, TimeoutError) and "handshake" in why):
-                    why = MUTE
-                self._tell(ev.LinkDown(f"{addresses[place]}: {why}"))
+                # Only the text of the library's error says which step has timed out.
+                is_mute |= isinstance(error, TimeoutError) and "handshake" in str(error)
+                why = MUTE if is_mute else _reason(error)
+                self._tell(ev.LinkDown(f"{addresses[place]}: {why}", is_mute))
 
     def _serve(self, connection: ClientConnection) -> None:
         """Pass incoming frames to `tell` until the connection is lost."""

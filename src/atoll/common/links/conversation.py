@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from atoll.common.links import GivenUpError, LinkBrokenError, LinkError
 from atoll.common.links.bulk_connection import Request, refusal_in
 from atoll.common.links.endpoint import Endpoint
+from atoll.common.protocol import site
 from atoll.common.protocol.constants import is_order
 from atoll.common.protocol.letters import (
     ALIVE_S,
@@ -41,6 +42,8 @@ from atoll.common.store.log import OtherRun
 from atoll.common.store.log.identity import check_run
 from atoll.common.store.places import store_at
 from atoll.core import events as ev
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.threads import new_thread
 
 GAP_S = 1.0
@@ -231,7 +234,7 @@ class Conversation:
             if body is not None:
                 self._take(open_letter(self.endpoint.pass_, name, body, Reply))
             elif time.monotonic() > self._silent_since_s + SILENT_S:
-                why = f"no syncer has replied for {SILENT_S:g} s (is `atoll syncer` running?)"
+                why = explain(problems.SyncerSilent(SILENT_S), site.audience())
                 self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
             else:
                 time.sleep(self.store().poll_s)

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from atoll.common.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, Audience, explain
 from atoll.core.reasons import SUSPENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING
@@ -55,6 +57,8 @@ class Health:
     """Judges a run's health. Call `judge` with every new status."""
 
     protocol: ProtocolSettings
+    audience: Audience = BY_HAND
+    """Who reads the syncer's log and dashboard."""
     _state: str = ""
     _since_s: float = 0.0
     _merges: int = 0
@@ -77,13 +81,14 @@ class Health:
     def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
         self._count(now_s, status)
-        state, why = self._state_of(now_s, status)
+        state, found = self._state_of(now_s, status)
         if state != self._state:
             self._state, self._since_s = state, now_s
         tokens_per_s = _tokens_per_s(status)
         return {
             "state": state,
-            "why": why,
+            "why": "\n".join(explain(problem, self.audience) for problem in found),
+            "problems": [problems.encode(problem) for problem in found],
             "for_s": now_s - self._since_s,
             "last_merge_s": now_s - self._merged_s if self._has_merged else None,
             "progress": status.get("share_trained", 0.0),
@@ -155,11 +160,17 @@ class Health:
             "`atoll rollback` restores an earlier model"
         )
 
-    def _state_of(self, now_s: float, status: Status) -> tuple[str, str]:
-        phase, waiting = status["phase"], status["waiting"]
+    def _state_of(self, now_s: float, status: Status) -> tuple[str, list[problems.Problem]]:
+        """The run's state, and the problems that explain it."""
+        phase = status["phase"]
+        waiting = _decoded([status.get("waiting_problem", "")]) or _plain(status["waiting"])
+        degraded = _decoded(status.get("degraded_problems", [])) or _plain(status["degraded"])
+        trouble = _plain(status["trouble"])
+        if outcome_in(status) == "suspended":
+            return SUSPENDED, [problems.RunSuspended(status["why"])]
         if outcome := outcome_in(status):
-            return FINISHED if outcome == "complete" else outcome, status["why"]
-        if waiting and waiting == status["trouble"]:  # nothing can be saved
+            return FINISHED if outcome == "complete" else outcome, _plain(status["why"])
+        if any(isinstance(problem, problems.CannotSave) for problem in waiting):
             return STOPPED, waiting
         if phase == FINISHING:
             return ENDING, waiting
@@ -173,12 +184,12 @@ class Health:
             late = "sites are training, but nothing is being merged"
             if any(whys):
                 late += f": {next(filter(None, whys))}"
-            return STOPPED, _lines(status["trouble"], waiting or late, status["degraded"])
+            return STOPPED, [*trouble, *(waiting or _plain(late)), *degraded]
         risen = self._risen_loss(status)
         # What the syncer knows about itself comes first. Of the symptoms, one is enough.
-        symptom = self._left_behind(now_s, status) or status["degraded"] or risen
-        why = _lines(status["trouble"], symptom)
-        return (DEGRADED, why) if why else (HEALTHY, status["remark"])
+        symptom = _plain(self._left_behind(now_s, status)) or degraded or _plain(risen)
+        found = [*trouble, *symptom]
+        return (DEGRADED, found) if found else (HEALTHY, _plain(status["remark"]))
 
     def _late_s(self, status: Status) -> float:
         """How long the run may go without a merge."""
@@ -190,8 +201,13 @@ class Health:
         return max(SHORTEST_LATE_S, LATE_INTERVALS * status["sync_interval"] * step_s)
 
 
-def _lines(*texts: str) -> str:
-    return "\n".join(text for text in texts if text)
+def _plain(text: str) -> list[problems.Problem]:
+    """A message as a list of one problem; no problem if the message is empty."""
+    return [problems.SameForAll(text)] if text else []
+
+
+def _decoded(encoded: list[str]) -> list[problems.Problem]:
+    return [problem for problem in map(problems.decode, encoded) if problem]
 
 
 def _is_training(learner: LearnerStatus) -> bool:

@@ -16,6 +16,8 @@ import msgspec
 
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
+from atoll.core import problems
+from atoll.core.advice import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import Outcome
 from atoll.core.syncer.status import CoreStatus
@@ -29,6 +31,8 @@ class HealthStatus(TypedDict, total=False):
 
     state: str
     why: str
+    problems: list[str]
+    """The problem behind each line of `why` (`problems.encode`). See `worded_for`."""
     for_s: float
     last_merge_s: float | None
     progress: float
@@ -83,6 +87,8 @@ class Status(CoreStatus, total=False):
     warnings: list[str]
     """What is wrong with the syncer's machine, but doesn't harm the model."""
     degraded: str
+    degraded_problems: list[str]
+    """The problem behind each line of `degraded` (`problems.encode`)."""
     troubles: dict[str, str]
     """What is wrong with each site that has a problem."""
     missing: list[str]
@@ -111,6 +117,20 @@ class Status(CoreStatus, total=False):
     """An `Account`."""
     has_earlier_run: bool
     """Whether the run goes on from a copy of the model, so that some counts only begin there."""
+
+
+def worded_for(status: Status, audience: Audience) -> Status:
+    """The status, with the advice in its health's `why` worded for this audience.
+
+    The wording is final: the result has no `problems` left, so a caller may replace its `why`.
+    """
+    if "health" not in status:
+        return status
+    health = status["health"].copy()
+    found = [problems.decode(encoded) for encoded in health.pop("problems", ())]
+    if found and all(found):  # another version of Atoll may have other problems, or none
+        health["why"] = "\n".join(explain(problem, audience) for problem in found if problem)
+    return status | {"health": health}
 
 
 def is_at_rest(status: Status) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 
 from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import LEARNER_FRAME_BYTES
-from atoll.common.protocol.limits import CLIPPED, check_limits
+from atoll.common.protocol.limits import CLIPPED, LONGEST_PROBLEM, check_limits
 from atoll.core.messages import News, Standing
 
 _SHOWN = 200
@@ -35,6 +35,8 @@ def encode(message: Standing | News) -> str:
         times = (message.step_s, message.step_age_s, message.fetch_s)
         if not all(map(math.isfinite, times)):  # JSON would encode them as null
             raise WireError("malformed", "a time in a Standing message is not finite")
+    elif len(message.problem) > LONGEST_PROBLEM:
+        message = replace(message, problem="")  # the learner shows `why` instead
     for name, longest in CLIPPED.items():
         text = getattr(message, name, "")
         if len(text) > longest:

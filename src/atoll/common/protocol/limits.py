@@ -17,6 +17,8 @@ from atoll.core.settings import LARGEST_FACTOR
 LARGEST = (1 << 53) - 1
 """The largest integer that every JSON parser can represent exactly."""
 LONGEST_TEXT, LONGEST_REMARK = 2000, 400
+LONGEST_PROBLEM = 4000
+"""An encoded problem can't be truncated, so the sender leaves out a longer one."""
 MAX_ITEMS = 1 << 16
 MAX_METRICS = 32
 """How many metrics (values such as the loss) a training loop may report."""
@@ -67,6 +69,7 @@ _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _from(0, 1)),
     **dict.fromkeys(("id", "declared_as"), _text(0)),  # only the syncer fills in a `Dataset`
     "learner": is_name,
+    "problem": _text(LONGEST_PROBLEM),
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
     "rate_factor": _from(1 / LARGEST_FACTOR, LARGEST_FACTOR),

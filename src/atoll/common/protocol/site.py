@@ -25,7 +25,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, get_args
 
+from atoll.core.advice import BY_HAND, PYTHON, UP, Audience
 from atoll.core.outcomes import Refused, RunEnded, SentHome, SiteOutcome
+from atoll.core.reasons import Reason
 from atoll.threads import exit_on_crash, new_thread
 
 INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
@@ -49,6 +51,8 @@ PLACEMENT = "ATOLL_PLACEMENT"
 """Set for a syncer that `atoll up` has started, see `SyncerOptions.placement`."""
 MISTAKE, TOLD_TO_STOP = 2, 75
 """Exit codes. Schedulers know 75 as "try again later"."""
+PROBE_FAILED = 69
+"""The exit code of `atoll part --probe` if the site can't reach the syncer."""
 
 Kind = Literal[
     "python",  # a Python process has started
@@ -100,6 +104,13 @@ def is_under_up() -> bool:
     return UNDER_UP in os.environ
 
 
+def audience() -> Audience:
+    """Who reads this process's messages. `atoll up` tells both its sites and its syncer."""
+    if is_under_up():
+        return UP
+    return BY_HAND if is_supervised() else PYTHON
+
+
 def tell(kind: Kind, text: str = "") -> None:
     """Tell `atoll run` what has happened, if it started this process."""
     if not is_supervised():
@@ -135,9 +146,9 @@ def refuse(why: str) -> NoReturn:
     _exit_with(Refused(why))
 
 
-def go_home(why: str) -> NoReturn:
+def go_home(reason: Reason) -> NoReturn:
     """End this process without its script's last lines, because the run has sent it home."""
-    _exit_with(SentHome(why))
+    _exit_with(SentHome(str(reason), reason.encoded_problem))
 
 
 def _exit_with(outcome: Refused | SentHome) -> NoReturn:

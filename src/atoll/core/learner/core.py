@@ -36,6 +36,7 @@ from typing import assert_never
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
+from atoll.core import problems
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.learner.fragments import LearnerFragments
@@ -176,10 +177,11 @@ class LearnerCore:
                 why = "its link is too slow"
             text = (
                 f"the run is over, but this site doesn't have its final model: {len(missing)} of "
-                f"{len(state.holdings)} fragments are out of date, and {why}. Get the model with "
-                "`atoll export` or `atoll down`"
+                f"{len(state.holdings)} fragments are out of date, and {why}"
             )
-            self._leave(text, NO_FINAL_MODEL, failed=True)
+            if state.incarnation:
+                self._report(text, False)
+            self._stop(Reason.of(NO_FINAL_MODEL, problems.ModelNotSaved(text)), failed=True)
 
     def _download_moved(self) -> None:
         """A site that was too slow to count gets no more time: it could download for hours."""
@@ -442,7 +444,7 @@ class LearnerCore:
             )
             self._stop(Reason(REPLACED, text), failed=True)
         elif news.final:
-            self._stop(Reason(news.refused, news.why), failed=True)
+            self._stop(Reason(news.refused, news.why, news.problem), failed=True)
         elif news.refused != LIFE_OVER:
             self._out.note(news.refused, news.why)  # the next beat asks again
         elif news.incarnation == self.state.incarnation:  # else it's late news about an old life

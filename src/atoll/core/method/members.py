@@ -23,6 +23,7 @@ from dataclasses import replace
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
+from atoll.core import problems
 from atoll.core.arithmetic import total
 from atoll.core.bounded import remember
 from atoll.core.events import NEVER
@@ -179,7 +180,7 @@ class Members:
         if stalls.is_hopeless(state, settings, run, workload):
             why = f"{stalls.NOTHING_COUNTS}: {reason}"
             self._phases.stop(Stop("stalled", why))
-            self._send_home(why, state.trusted())
+            self._send_home(Reason(SUSPENDED, why), state.trusted())
             return
         self._stop(member, reason)
         if reason.code == STALLED:
@@ -187,17 +188,21 @@ class Members:
 
     def suspended(self) -> None:
         """Send everybody home."""
-        self._send_home(f"the run is suspended: {self.state.why}", self.state.roster.everybody())
+        self._send_home(self._suspension(), self.state.roster.everybody())
 
-    def _send_home(self, why: str, members: list[Member]) -> None:
+    def _suspension(self) -> Reason:
+        """Why a site has to exit while the run is suspended."""
+        return Reason.of(SUSPENDED, problems.SiteSuspended(self.state.why))
+
+    def _send_home(self, reason: Reason, members: list[Member]) -> None:
         """The work that these sites have sent is still merged."""
         for member in members:
-            self._stop(member, Reason(SUSPENDED, why), LEFT)
+            self._stop(member, reason, LEFT)
             self._life_ends_later(member, self.state.now_s)
         self.release_settled()
 
     def _stop_run(self, reason: Reason) -> None:
-        self.state.stopped_why = reason.sentence
+        self.state.stopped_why, self.state.stopped_problem = reason.sentence, reason.encoded_problem
         for member in self.state.trusted():
             self._stop(member, reason)
 
@@ -224,13 +229,13 @@ class Members:
         if reason := state.why_stopped(name, said.process):
             return reason
         if state.stopped_why and self._workload.is_listed(name):  # it was still loading then
-            return Reason("stopped", state.stopped_why)
+            return Reason("stopped", state.stopped_why, state.stopped_problem)
         is_member = present is not None and present.process == said.process
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
         if state.was_replaced(name, said.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
         if state.phase == SUSPENDED:
-            return Reason(SUSPENDED, f"the run is suspended: {state.why}")
+            return self._suspension()
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)

@@ -95,6 +95,7 @@ def refusal_for(
         phase=state.phase,
         why=reason.sentence,
         refused=reason.code,
+        problem=reason.encoded_problem,
         final=final,
     )
 

@@ -237,6 +237,8 @@ class MethodState:
     """Processes that were stopped for their data, in case they haven't heard that."""
     stopped_why: str = ""
     """Why all sites were stopped at the run's start, until the user starts them again."""
+    stopped_problem: str = ""
+    """The facts behind `stopped_why` (`problems.encode`)."""
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
     """A heap: when to give up on learners that are away or have left."""
 
@@ -392,7 +394,7 @@ class MethodState:
             case "phase":
                 self._set_phase(fields)
             case "listed":
-                self.stopped_why = ""
+                self.stopped_why = self.stopped_problem = ""
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
         name, process = fields["learner"], fields["process"]
@@ -405,7 +407,7 @@ class MethodState:
             remember(self.replaced, _key(name, process), incarnation)
             return
         self.from_newer_copy.pop(name, None)
-        self.stopped_why = ""
+        self.stopped_why = self.stopped_problem = ""
         member = new_member(name, process, incarnation, settings.P)
         member.began_s = self.now_s
         if old is not None:

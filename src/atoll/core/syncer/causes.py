@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from atoll.core import problems
 from atoll.core.method.intervals import shown_links
 from atoll.core.method.state import LOST_LINK, RIVALRY_S, Rival
 from atoll.core.reasons import OLD_COPY, SUSPENDED, Reason
@@ -17,7 +18,6 @@ from atoll.core.syncer.state import SyncerState
 from atoll.core.troubles import (
     ALL_MISSING,
     ANOTHER_MODEL,
-    CAUSES,
     DISPUTED,
     LOSSY,
     MISCOUNTED,
@@ -26,6 +26,7 @@ from atoll.core.troubles import (
     TOO_SLOW,
     UNMERGED,
     UNSENT,
+    problem_at,
     sentence,
 )
 from atoll.core.workload.state import Missing
@@ -75,7 +76,7 @@ def causes_of(
     is_anybody_left = not is_sent_away and (
         has_finished or any(each.state != AWAY for each in members)
     )
-    sites_by_cause: dict[str, Mapping[str, str] | Sequence[str]] = {
+    sites_by_cause: dict[str, Mapping[str, str] | Sequence[str]] = {  # most important first
         OLD_COPY: with_newer_copy,
         DISPUTED: _refused_lately(state.rivals, now_s),
         OUTLIER: [name for name, why in blamed.items() if why.code == OUTLIER],
@@ -88,7 +89,7 @@ def causes_of(
         MISSING: missing if is_anybody_left else {},
         ALL_MISSING: {} if is_anybody_left or is_sent_away else missing,
     }
-    causes = [(code, sites_by_cause[code]) for code in CAUSES if sites_by_cause[code]]
+    causes = [(code, sites) for code, sites in sites_by_cause.items() if sites]
     troubles: dict[str, str] = {}  # each site's most important cause
     for code, sites in causes:
         for name in sites:
@@ -96,6 +97,7 @@ def causes_of(
             troubles.setdefault(name, sentence(code, site))
     return {
         "degraded": "\n".join(sentence(code, sites) for code, sites in causes),
+        "degraded_problems": [problems.encode(problem_at(*cause)) for cause in causes],
         "troubles": troubles,
         "missing": list(missing),
         "expected": len({*gone, *(member.name for member in members)}),

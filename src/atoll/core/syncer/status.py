@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TypedDict
 
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, explain
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
 from atoll.core.method import ending, intervals, stalls
@@ -13,7 +15,7 @@ from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LIVE, TRAINING, Outcome
 from atoll.core.syncer.state import SyncerState
-from atoll.core.wording import duration, enumerated
+from atoll.core.wording import enumerated
 from atoll.core.workload import batch_check, extent, ledger, loops, progress, shares, verdict
 from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
@@ -33,6 +35,10 @@ class CoreStatus(TypedDict, total=False):
     """How well the run's length is known. If it isn't, the shares of it below mean nothing."""
     is_work_divided: bool
     """Whether the sites have shared one machine's work, so that their time can be compared."""
+    waiting_problem: str
+    """The problem that `waiting` describes (`problems.encode`); empty if there is none."""
+    stopped_problem: str
+    """The problem that `stopped_why` describes, encoded in the same way."""
     stopped_why: str
     """Why all sites were stopped at its start."""
     waiting: str
@@ -98,6 +104,8 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     interval_why = intervals.explained(state.interval, settings.H)
     bad_fit = shares.bad_fit(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
+    if state.stopped_why:
+        waiting = problems.decode(state.stopped_problem) or problems.SameForAll(state.stopped_why)
     remark = (  # the most important one
         pause
         or _away(state)
@@ -124,7 +132,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "length": found.length,
         "is_work_divided": _is_work_divided(state, run, found),
         "stopped_why": state.stopped_why,
-        "waiting": state.stopped_why or waiting,
+        "stopped_problem": state.stopped_problem,
+        "waiting": explain(waiting, BY_HAND) if waiting else "",
+        "waiting_problem": problems.encode(waiting),
         "pause": pause,
         "remark": remark,
         "has_whole_loops": state.workload.length.ends_with_loops(run),
@@ -186,15 +196,17 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
 
 def _pause_or_wait(
     state: SyncerState, settings: ProtocolSettings, run: RunSettings
-) -> tuple[str, str]:
+) -> tuple[str, problems.Problem | None]:
     """Why nothing is merged: a pause that ends by itself, or else what the run is waiting for."""
     pause = _pause(state, settings)
     if pause:
-        return pause, ""
+        return pause, None
+    if state.phase == SUSPENDED:
+        return "", problems.SiteSuspended(state.why)
     waiting = _why_stalled(state, settings, run) or _why_idle(state, settings, run)
     if not waiting and intervals.is_paused(state):
         who = enumerated(state.measuring)
-        return f"merging pauses until the link of {who} has been measured", ""
+        return f"merging pauses until the link of {who} has been measured", None
     return "", waiting
 
 
@@ -260,12 +272,26 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     return f"no merges while sites evaluate or save: {enumerated(pausing)}"
 
 
-def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+def _why_stalled(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> problems.Problem | None:
     """Why the run is making no progress, if it is stalled."""
+    if text := _awaited_step(state, settings, run):
+        return problems.SameForAll(text)
+    if state.workload.idle_since_s != NEVER:
+        return None  # see `_why_idle`
+    if not state.roster.everybody() and not state.workload.missing and state.processes:
+        return problems.AllLoopsEnded()
+    live = len(state.trusted_live())
+    if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
+        return problems.SameForAll(f"{live} of {settings.quorum} required sites are live")
+    return None
+
+
+def _awaited_step(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """What the run waits for before or after its training, or while only guests are live."""
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
-    if state.phase == SUSPENDED:
-        return f"the run is suspended: {state.why}"
     if state.phase == FINISHING:
         return _last_work(state, settings, run)
     if state.roster.live() and not state.trusted_live():
@@ -285,13 +311,6 @@ def _why_stalled(state: SyncerState, settings: ProtocolSettings, run: RunSetting
         text = f"{enumerated(names)} {verb} sending the initial weights"
         is_training = any(member.step for member in state.roster.everybody())
         return f"{text}: {ready}" + ("; training has begun" if is_training else "")
-    live = len(state.trusted_live())
-    if state.workload.idle_since_s != NEVER:
-        return ""  # see `_why_idle`
-    if not state.roster.everybody() and not state.workload.missing and state.processes:
-        return "all training loops have ended: restart the sites, or end the run with `atoll down`"
-    if live < settings.quorum and (settings.on_quorum_loss == "wait" or not live):
-        return f"{live} of {settings.quorum} required sites are live"
     return ""
 
 
@@ -309,18 +328,20 @@ def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
     return text
 
 
-def _why_idle(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+def _why_idle(
+    state: SyncerState, settings: ProtocolSettings, run: RunSettings
+) -> problems.Problem | None:
     """Which site the others are waiting for, while none adds to the model."""
     names = verdict.awaited_now(state.workload, settings, run)
     if not names:
-        return ""
+        return None
     left_s = max(0.0, state.workload.idle_since_s + run.max_held_s - state.now_s)
-    text = f"waiting for {enumerated(names)} to train the rest"
-    if state.workload.held_since_s != NEVER:
-        text = f"the model is held, because the data of {enumerated(names)} is missing"
-    can_retire = names[0] in state.workload.sites and shares.are_in_force(state.workload, run)
-    fix = f"; to go on without it: atoll remove RUN {names[0]}" if can_retire else ""
-    return f"{text}. In {duration(left_s)} the run is suspended{fix}"
+    return problems.SitesAwaited(
+        tuple(names),
+        left_s,
+        is_merging_paused=state.workload.held_since_s != NEVER,
+        can_remove=names[0] in state.workload.sites and shares.are_in_force(state.workload, run),
+    )
 
 
 def doing(fragment: Fragment, state: SyncerState) -> str:

@@ -15,6 +15,7 @@ comparison only shows that two sites' inputs weren't identical.
 
 from __future__ import annotations
 
+from atoll.core import problems
 from atoll.core.arithmetic import total
 from atoll.core.method.interface import MemberView, Rejection
 from atoll.core.reasons import ENDED, Reason
@@ -25,12 +26,6 @@ from atoll.core.workload.state import WorkloadState
 
 MOST_SAMPLES = 64
 """A site's samples become rarer and rarer, so no run has more."""
-SAME_BATCHES = (
-    "{} and {} train on the same batches, in an order that Atoll can't change. Give each site its "
-    "own files, or its own seed if it shuffles: {{site}} in the command becomes the site's name, "
-    "and a site can add words, as in --site 'here --seed 2'. To go on regardless, set "
-    "allow_duplicate_work = true under [run], and restart the syncer"
-)
 
 
 def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejection | None:
@@ -43,7 +38,7 @@ def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejecti
     is_first_sample = len(state.life_of(member).samples) == len(state.life_of(twin).samples) == 1
     is_new = not any(site.earlier_tokens for site in state.sites.values())
     is_early = (state.is_in_first_half or (is_first_sample and is_new)) and not state.num_compared
-    reason = Reason("same_batches", SAME_BATCHES.format(*sorted([member.name, twin.name])))
+    reason = Reason.of("same_batches", problems.SameBatches(*sorted([member.name, twin.name])))
     return Rejection(newer.name, reason, stops_all=is_early and newer.name in state.length.founders)
 
 

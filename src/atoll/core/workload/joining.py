@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from atoll.core import problems
 from atoll.core.messages import Standing
 from atoll.core.method.interface import Fields, MemberView, Recorder, Rejection
 from atoll.core.plans import NO_PLAN, Plan, difference
@@ -25,12 +26,7 @@ from atoll.core.workload.leases import lease_size
 from atoll.core.workload.length import Situation
 from atoll.core.workload.state import WorkloadState
 
-NO_LENGTH = Reason(
-    "no_length",
-    "this run takes its length from its sites, but this training loop doesn't tell Atoll one. Pass "
-    "steps or epochs to atoll.attach, or give the run a length: --steps on the command line that "
-    "creates it, or budget_steps in its run file",
-)
+NO_LENGTH = Reason.of("no_length", problems.NoLength())
 
 
 @dataclass(frozen=True, slots=True)

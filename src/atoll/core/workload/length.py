@@ -34,6 +34,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from atoll.core import problems
 from atoll.core.arithmetic import total
 from atoll.core.job import Job
 from atoll.core.plans import Plan
@@ -43,13 +44,6 @@ from atoll.core.settings import LARGEST_BUDGET, RunSettings
 DataRule = Literal["auto", "own", "same"]
 FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
 """What a trusted site's job does to the length when the site joins."""
-
-OTHER_DATA = (
-    "{} and {} have different data: {}. If each site is meant to have its own, so that their "
-    'epochs add up, set data = "own" under [run], and restart the syncer. Otherwise give them the '
-    "same files, and a seed for any split or shuffle. If the difference doesn't matter, set "
-    'data = "same" under [run]'
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,10 +154,8 @@ class Length:
             is_other = plan.dataset.id != other.dataset.id
             if other.job.epochs and is_other and self.key_of(plan) == self.key_of(other):
                 ours, theirs = plan.job.data, other.job.data
-                how = f"{theirs.num_rows:,} rows at {other_name}, but {ours.num_rows:,} at {name}"
-                if ours.num_rows == theirs.num_rows:
-                    how = f"both have {ours.num_rows:,} rows, but other ones, or in another order"
-                return Reason("other_data", OTHER_DATA.format(other_name, name, how))
+                problem = problems.OtherData(other_name, name, theirs.num_rows, ours.num_rows)
+                return Reason.of("other_data", problem)
         return None
 
     def role_of(self, name: str, plan: Plan | None, now: Situation, run: RunSettings) -> str:

@@ -30,7 +30,7 @@ from bisect import insort
 from collections.abc import Collection, Iterable, Mapping
 from typing import Literal
 
-from atoll.core.arithmetic import total
+from atoll.core import problems
 from atoll.core.effects import Credit
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
@@ -54,29 +54,8 @@ IS_LATE = (
     "ended before its last lines"
 )
 UNDIVIDED = ("no_loader", "too_small")
-MARK = "Start the loop with `atoll run`, and mark its batch or its length"
-SAVES_NO_TIME = (
-    "no time would be saved: each site would do all of the work, because {}. {}. To go on "
-    "regardless, set allow_duplicate_work = true under [run], and restart the syncer"
-)
-SAME_STREAM = (
-    "the sites would read the same rows, because Atoll can't divide a stream that a loop has begun "
-    "to read. Give the loader to `atoll.attach` in the script. Or give each site its own part of "
-    'the stream, mark the script\'s steps as in {length:2000}, and set data = "own" under [run], '
-    "and restart the syncer"
-)
 UNEVEN = 1.25
 """If one loop is this many times as long as another, the run would drop a tenth of their work."""
-LONG_LOOPS = (
-    "give the script so many epochs that no loop ends, and give the run a length and its kind of "
-    "data"
-)
-UNEVEN_LOOPS = (
-    "{} and {} have different data, and their loops have {:,} and {:,} steps. Once the shorter one "
-    "has ended, the model would forget its data. If the data is of one kind, like the shards of a "
-    'corpus, set data = "iid" under [run], and restart the syncer. Otherwise '
-    f"{LONG_LOOPS}: --steps {{}} --data non-iid"
-)
 
 # ---------------------------------------------------------------- what each seat owes
 
@@ -540,7 +519,7 @@ def why_not_beside(
             return reason
         lengths = other.job.steps, plan.job.steps
         if is_own and run.distribution != "iid" and max(lengths) > UNEVEN * min(lengths) > 0:
-            return Reason("uneven", UNEVEN_LOOPS.format(other_name, name, *lengths, total(lengths)))
+            return Reason.of("uneven", problems.UnevenLoops(other_name, name, *lengths))
     return None
 
 
@@ -548,8 +527,8 @@ def _why_duplicate(plan: Plan) -> Reason | None:
     """Why this loop would repeat the work of another with the same data."""
     batch = plan.assignment.batch
     if plan.job.data.order == "begun_stream" and batch in (*UNDIVIDED, *MARKED):
-        return Reason("same_stream", SAME_STREAM)
+        return Reason.of("same_stream", problems.SameStream())
     if batch not in UNDIVIDED:
         return None
     why = WHY_WHOLE[batch].format(job=plan.job)
-    return Reason("saves_no_time", SAVES_NO_TIME.format(why, plan.remarks.advice or MARK))
+    return Reason.of("saves_no_time", problems.SavesNoTime(why, plan.remarks.advice))

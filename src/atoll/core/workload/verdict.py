@@ -24,7 +24,6 @@ from atoll.core.workload.state import WorkloadState
 
 ALL_TRAINED = "the run's data is trained"
 ALL_FINISHED = "the training loops have ended by themselves"
-TO_CONTINUE = "To continue, restart the sites"
 
 
 def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
@@ -101,20 +100,18 @@ def judge(
             return None
         case "trained":
             why = "the sites' last work doesn't reach the model. Check their links"
-            return Ending("suspended", f"{why}. {TO_CONTINUE}")
+            return Ending("suspended", why)
         case "nobody_left" if state.given_up:
-            return Ending(
-                "suspended", f"{stop.why}. Fix the error that its log shows. {TO_CONTINUE}"
-            )
+            return Ending("suspended", f"{stop.why}. Fix the error that its log shows")
         case "nobody_left" if not loops.kind_of(state, run):
             return Ending("incomplete", f"{stop.why}, before the run's length was trained")
         case "nobody_left" if not loops.open_seats(state, settings, run):
             return Ending("incomplete", f"{stop.why}, but some of their work isn't in the model")
         case "nobody_left":
             why = f"{stop.why}, but some of their work is undone, or isn't in the model"
-            return Ending("suspended", f"{why}. {TO_CONTINUE}")
+            return Ending("suspended", why)
         case "site_missing":
             fix = "If it may take longer to come, raise max_held_s under [run]"
-            return Ending("suspended", f"{stop.why}. {fix}. {TO_CONTINUE}")
+            return Ending("suspended", f"{stop.why}. {fix}")
         case "stalled":
-            return Ending("suspended", f"{stop.why}. {TO_CONTINUE}")
+            return Ending("suspended", stop.why)

@@ -13,13 +13,15 @@ _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\
 
 
 class EngineError(ValueError):
-    """An engine can't do what was asked. `output` has the last lines that a command printed."""
+    """An engine can't do what was asked. If a command has failed, `output` has the last lines that
+    it printed, and `exit_code` its exit code.
+    """
 
     retryable = False
 
-    def __init__(self, message: str, output: str = "") -> None:
+    def __init__(self, message: str, output: str = "", exit_code: int | None = None) -> None:
         super().__init__(printable(message))
-        self.output = printable(output)
+        self.output, self.exit_code = printable(output), exit_code
 
 
 class NoModelError(EngineError):
@@ -31,7 +33,7 @@ class PartError(EngineError):
 
     def __init__(self, names: str, on: str, error: EngineError) -> None:
         self.names, self.who, self.why = names, f"{names} ({on})", str(error)
-        super().__init__(f"{self.who}: {self.why}", error.output)
+        super().__init__(f"{self.who}: {self.why}", error.output, error.exit_code)
 
 
 class SeveralErrors(EngineError):

@@ -75,7 +75,7 @@ class Here(Engine):
             command, env=self._environment(part), capture_output=True, text=True, check=False
         )
         if done.returncode:
-            raise EngineError(last_line(done.stderr), done.stdout + done.stderr)
+            raise EngineError(last_line(done.stderr), done.stdout + done.stderr, done.returncode)
 
     def start(self, part: Part) -> None:
         home, log = self._parts / part.name, self.folder.log(part.name)

@@ -126,7 +126,7 @@ class Shell:
             raise EngineError(f"can't log in to {self.login} ({why}): {fix}")
         if exit_code:
             why = last_line(errors or output) or f"a command has failed with code {exit_code}"
-            raise EngineError(why, output + errors)
+            raise EngineError(why, output + errors, exit_code)
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Copy a part's files, and run its setup."""

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, assert_never
 
 from atoll.common.protocol import site
+from atoll.core import problems
+from atoll.core.advice import BY_HAND, Audience, explain
 from atoll.core.outcomes import (
     Crashed,
     PartDone,
@@ -40,6 +42,8 @@ class ExitReason(NamedTuple):
     why: str
     is_sent_home: bool = False
     """Whether the run has sent the site away, so that its command hasn't failed."""
+    encoded_problem: str = ""
+    """The facts behind `why`, for `atoll up` (`problems.encode`)."""
 
 
 STOPPED = ExitReason(site.TOLD_TO_STOP, "it was told to stop")
@@ -141,21 +145,23 @@ class Attempt:
         )
 
 
-def after_attempt(attempt: Attempt, start_s: float = 0.0) -> ExitReason | FailedStart:
+def after_attempt(
+    attempt: Attempt, start_s: float = 0.0, audience: Audience = BY_HAND
+) -> ExitReason | FailedStart:
     """Why a site's job is over, or how this start has failed. See `CommandLine` for `start_s`."""
     outcome, has_succeeded = attempt.outcome, attempt.status == 0
     match outcome:
-        case Refused(why):
-            return ExitReason(site.MISTAKE, why)
-        case SentHome(why):
-            return ExitReason(site.MISTAKE, why, is_sent_home=True)
+        case Refused(why, problem):
+            return ExitReason(site.MISTAKE, why, encoded_problem=problem)
+        case SentHome(why, problem):
+            return ExitReason(site.MISTAKE, why, is_sent_home=True, encoded_problem=problem)
         case RunEnded() if has_succeeded:
             return RUN_IS_OVER
         case _ if attempt.is_stopped:
             return ExitReason(site.TOLD_TO_STOP, "it was told to stop, and has left the run")
         case RunEnded():
             why = f"the run is over, but then the command {attempt.ending}"
-            return ExitReason(site.MISTAKE, f"{why}: `atoll export` saves the model")
+            return ExitReason(site.MISTAKE, explain(problems.ModelNotSaved(why), audience))
         case PartDone(ends_run=True) if has_succeeded:
             return ExitReason(0, "the command has finished. The run ends when all sites have")
         case PartDone(is_certain=True) if not has_succeeded:

@@ -47,7 +47,6 @@ PROBE_S = 5.0
 MOST_NOTES = 5
 POLL_S, LOADING_POLL_S = 10.0, 2.0
 """A site that is still loading asks more often, because the syncer exits soon after the end."""
-UNREACHABLE = "can't reach the syncer"
 HEARD = "heard.json"
 
 log = logging.getLogger("atoll.run")
@@ -80,9 +79,9 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
                 break
             tunnel_why = forward.why_not if forward else ""
             if poll.silent_s > (PROBE_S if tunnel_why else probe_s):
-                why = f"{UNREACHABLE} ({tunnel_why or poll.why}): {_fix(part)}"
+                why = f"can't reach the syncer ({tunnel_why or poll.why}): {_fix(part)}"
                 if only_probe or is_alone(part, poll):
-                    return ExitReason(site.MISTAKE, why)
+                    return ExitReason(site.PROBE_FAILED if only_probe else site.MISTAKE, why)
                 if report.state.stage != "unreachable":
                     log.warning("%s", why)
                 report.update(stage="unreachable", why=why)
@@ -90,7 +89,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         if only_probe:
             return ExitReason(0, "the syncer answers")
         if reason := why_not_start(part, poll):
-            report.update(is_sent_home=reason.is_sent_home)
+            report.update(is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem)
             return reason
         log.info("the syncer answers")
         with suppress(FileNotFoundError):
@@ -115,7 +114,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
         reason = Supervisor(program, restarts, report).run()
         reason = stopped_by_us[0] if stopped_by_us else reason
-        report.update(is_sent_home=reason.is_sent_home)
+        report.update(is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem)
         if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason

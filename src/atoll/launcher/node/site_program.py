@@ -19,6 +19,8 @@ from atoll.common.protocol.invite import Invite
 from atoll.common.store import StoreError
 from atoll.common.store.places import store_at
 from atoll.common.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING
 from atoll.deleting import delete_file
@@ -33,7 +35,7 @@ RESTART_S = 30.0
 """How long a syncer may take to start again."""
 LONG_WORD = 100
 """Such a word is no option with a number, and a variable's size is limited."""
-OVER_ALREADY = "the run is over, and its syncer has exited: `atoll export` saves the model"
+OVER_ALREADY = problems.ModelNotSaved("the run is over, and its syncer has exited")
 
 log = logging.getLogger("atoll.run")
 
@@ -56,7 +58,7 @@ class SiteProgram:
     def command(self) -> CommandLine | ExitReason:
         """See `Program`."""
         if self._was_over():
-            return ExitReason(0, OVER_ALREADY)
+            return ExitReason(0, explain(OVER_ALREADY, site.audience()))
         return replace(self.line, env=self._environment())
 
     def _environment(self) -> dict[str, str]:
@@ -117,7 +119,7 @@ class SiteProgram:
             self._note_end(attempt)
         if attempt.finished_steps is not None:
             self._tell_done(attempt.finished_steps)
-        end = after_attempt(attempt, self.line.start_s)
+        end = after_attempt(attempt, self.line.start_s, site.audience())
         return RUN_IS_OVER if end == LEFT_EARLY and self._is_run_ending() else end
 
     def _note_end(self, attempt: Attempt) -> None:

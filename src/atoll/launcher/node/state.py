@@ -53,6 +53,8 @@ class NodeState(msgspec.Struct, frozen=True):
     """Set once the command has exited after its loop had ended by itself."""
     is_sent_home: bool = False
     """Whether the site has exited because the run is suspended, or has stopped it."""
+    encoded_problem: str = ""
+    """The problem that has made the site exit, if any (`problems.encode`)."""
     is_writing: bool = False
     """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
     warnings: tuple[str, ...] = ()

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from atoll.common.protocol import site
 from atoll.common.watcher import Poll
+from atoll.core import problems
+from atoll.core.advice import UP, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import Part
@@ -40,8 +42,9 @@ def why_not_start(part: Part, poll: Poll) -> ExitReason | None:
 
 
 def _sent_home(poll: Poll) -> ExitReason:
-    why = f"the run is suspended: {poll.status['why']}"
-    return ExitReason(site.MISTAKE, why, is_sent_home=True)
+    problem = problems.SiteSuspended(poll.status["why"])
+    why, encoded = explain(problem, UP), problems.encode(problem)
+    return ExitReason(site.MISTAKE, why, is_sent_home=True, encoded_problem=encoded)
 
 
 class Watchdog:

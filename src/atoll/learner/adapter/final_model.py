@@ -12,7 +12,8 @@ from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite
 from atoll.common.watcher import announce_final_loss, fetch_status, tell_done
-from atoll.core.reasons import ENDED, SUSPENDED
+from atoll.core import problems
+from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.learner.errors import LearnerOverError
 from atoll.learner.join import LocalModel, invite_or_default, join_with
 from atoll.learner.learning_rate import set_current
@@ -36,10 +37,11 @@ def await_end(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
     log.info("the loop has ended: waiting for the other sites, and for the final model")
     while (status := fetch_status(found)).get("phase") != ENDED:
         if status.get("phase") == SUSPENDED:
-            why = f"the run is suspended: {status['why']}"
+            reason = Reason.of(SUSPENDED, problems.SiteSuspended(status["why"]))
+            reason = reason.worded_for(site.audience())
             if site.is_supervised():
-                site.go_home(why)
-            raise LearnerOverError(why)
+                site.go_home(reason)
+            raise LearnerOverError(str(reason))
         if status and learner.name not in status["finished"]:
             tell_done(found, learner.name, learner.num_steps)
         announce_final_loss(found, learner.name)  # so that the syncer waits for us

@@ -15,16 +15,15 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from atoll.common.protocol import site
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.core.job import Data
 from atoll.learner.dataloader.draws import HOOK, is_stream
 from atoll.learner.dataloader.epochs import seeded
 from atoll.learner.library import Library
 
 NUM_SAMPLED_ROWS = 16
-UNREADABLE = (
-    "can't compare the sites' rows (%s), so data sets of one size count as the same. If each site "
-    'has its own, set data = "own" under [run]'
-)
 TORCH, ACCELERATE = Library("torch", "2.13.0"), Library("accelerate", "1.16.0")
 log = logging.getLogger("atoll.learner")
 
@@ -113,7 +112,8 @@ def _digest_of(dataset: Any, num_rows: int) -> str:
                 for piece in _bytes_of(dataset[index]):
                     digest.update(piece)
     except (TypeError, LookupError, ValueError, NotImplementedError) as error:
-        log.info(UNREADABLE, error)  # or only its own sampler knows how to ask for rows
+        # Perhaps only its own sampler knows how to ask for samples.
+        log.info(explain(problems.SamplesUnreadable(str(error)), site.audience()))
         return ""
     return digest.hexdigest()[:32]
 

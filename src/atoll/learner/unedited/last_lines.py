@@ -20,6 +20,8 @@ import torch
 from torch import nn
 
 from atoll.common.protocol import site
+from atoll.core import problems
+from atoll.core.advice import explain
 from atoll.core.outcomes import RunEnded
 from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.own_files import warn_if_shared
@@ -30,13 +32,11 @@ from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 from atoll.learner.unedited.guess.script_loop import ScriptLoop
 
-CUT_OFF = (
-    "the run is over, so the command is ended here, and its last lines don't run. Get the model "
-    "with `atoll export`"
+CUT_OFF = problems.ModelNotSaved(
+    "the run is over, so the command is ended here, and its last lines don't run"
 )
-NOT_MERGED = (
-    "what the command has tested or saved lacks the other sites' last steps. Get the merged model "
-    "with `atoll export`"
+NOT_MERGED = problems.ModelNotSaved(
+    "what the command has tested or saved lacks the other sites' last steps"
 )
 TESTED_EARLY = (
     "the command's last evaluation lacked the other sites' last steps. From here on it has the "
@@ -87,7 +87,7 @@ class LastLines:
         """End the loop."""
         self._is_settled = True
         self._learner.close()
-        log.warning(CUT_OFF)
+        log.warning(explain(CUT_OFF, site.audience()))
         raise TrainingOver
 
     def leave(self) -> None:
@@ -150,7 +150,7 @@ class LastLines:
     def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")
         if not (self._is_settled or self._learner.is_closed or has_crashed):
-            log.warning(NOT_MERGED)
+            log.warning(explain(NOT_MERGED, site.audience()))
         self._is_settled = True
 
 

@@ -101,7 +101,7 @@ class Reception:
         del self.driver.links[key]
         run = self.driver.open_run()
         run.tell(ev.Disconnected(link.learner, link.process, link.why or why))
-        if link.why == REVOKED:
+        if link.is_revoked:
             run.tell(ev.RetireAsked(link.learner))  # don't expect it back
 
     def close_all(self, why: str) -> None:
@@ -123,6 +123,7 @@ class Reception:
         context.notes.decided(Reason("revoked", f"the invites for {name} have been revoked"))
         self.driver.uploads.drop_unfinished(name)
         for link in links:
+            link.is_revoked = True
             link.close(REFUSED, REVOKED)
         if run is not None and name != ANYBODY:
             for site in [*run.state.workload.missing, *run.state.roster.names(AWAY)]:

@@ -1,0 +1,236 @@
+"""The problems whose advice depends on how the run was started, each as a type with its facts.
+
+A user of `atoll up` fixes a run by changing that command and repeating it. Someone who started the
+run by hand edits the run file and restarts the syncer. The code that finds a problem doesn't know
+which of them will read about it, so it only records the facts, and `advice.explain` words them:
+
+    found by             carried in                               worded by
+    the syncer's core    `Reason`, then `News`                    the learner's driver
+                         then the site's outcome and state file   `atoll up`
+    the syncer's status  `HealthStatus`                           the syncer, `up`, `watch`, `ls`
+    a site               (its own log or exception)               the site, see `site.audience`
+
+Snapshots, messages and files hold a problem as JSON (`encode`), because their decoders can't tell
+the members of a union of dataclasses apart. Problems compare by value, which is how `atoll up`
+prints each problem once.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, fields
+from typing import get_args
+
+# ---------------------------------------------------------------- why the syncer refuses a site
+
+
+@dataclass(frozen=True, slots=True)
+class NoLength:
+    """Neither the run nor the site's training loop says how long to train."""
+
+
+@dataclass(frozen=True, slots=True)
+class OtherData:
+    """Two sites have different datasets, and the user hasn't said whether that is intended."""
+
+    first: str
+    second: str
+    first_samples: int
+    second_samples: int
+
+
+@dataclass(frozen=True, slots=True)
+class SameBatches:
+    """Two sites train on identical batches."""
+
+    first: str
+    second: str
+
+
+@dataclass(frozen=True, slots=True)
+class SameStream:
+    """Sites would read the same samples from a stream that Atoll can't divide."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavesNoTime:
+    """Atoll can't divide a training loop, so each site would do all of the work."""
+
+    because: str
+    suggestion: str
+    """The site's own suggestion for its command; empty if it has none."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnevenLoops:
+    """Two sites have different data, and the loop of one would end long before the other's."""
+
+    first: str
+    second: str
+    first_steps: int
+    second_steps: int
+
+
+# ---------------------------------------------------------------- why a run makes no progress
+
+
+@dataclass(frozen=True, slots=True)
+class SitesMissing:
+    """Sites that the run expects aren't connected."""
+
+    sites: tuple[str, ...]
+    labels: tuple[str, ...]
+    """How to show each site, such as its name with the time at which it went missing."""
+    can_remove: bool
+    """Whether other sites are left, so that the run could go on without these."""
+
+
+@dataclass(frozen=True, slots=True)
+class SitesAwaited:
+    """No site adds to the model until these arrive. Otherwise the run is suspended in `left_s`."""
+
+    sites: tuple[str, ...]
+    left_s: float
+    is_merging_paused: bool
+    can_remove: bool
+    """Whether the run could go on without the first of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class AllLoopsEnded:
+    """Every site has left, but the run isn't over."""
+
+
+@dataclass(frozen=True, slots=True)
+class CannotSave:
+    """The syncer can't write to its store, so nothing can be merged."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunSuspended:
+    """The run is suspended, and continues when its sites are started again."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSuspended:
+    """A site has to exit, because its run is suspended."""
+
+    why: str
+
+
+# ---------------------------------------------------------------- why a site can't take part
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerUnreachable:
+    """A site can't connect to the syncer's port."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerSilent:
+    """No syncer has replied to a site that talks to it through a store."""
+
+    silent_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class InviteRefused:
+    """An invite has expired, was revoked, or is for another name."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class ModelMismatch:
+    """A site's model has other tensors than the run's."""
+
+    difference: str
+
+
+@dataclass(frozen=True, slots=True)
+class SamplesUnreadable:
+    """A site can't read samples from its dataset, to compare them with the other sites'."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class ModelNotSaved:
+    """The run has the final model, but this site's command may not have saved it."""
+
+    why: str
+
+
+# ---------------------------------------------------------------- all others
+
+
+@dataclass(frozen=True, slots=True)
+class SameForAll:
+    """A message that is the same for every audience, where a `Problem` is expected."""
+
+    text: str
+
+
+Problem = (
+    NoLength
+    | OtherData
+    | SameBatches
+    | SameStream
+    | SavesNoTime
+    | UnevenLoops
+    | SitesMissing
+    | SitesAwaited
+    | AllLoopsEnded
+    | CannotSave
+    | RunSuspended
+    | SiteSuspended
+    | SyncerUnreachable
+    | SyncerSilent
+    | InviteRefused
+    | ModelMismatch
+    | SamplesUnreadable
+    | ModelNotSaved
+    | SameForAll
+)
+
+_TYPES = {kind.__name__: kind for kind in get_args(Problem)}
+LARGEST_FACT = 1e18
+
+
+def encode(problem: Problem | None) -> str:
+    """A problem as JSON; empty for None."""
+    return "" if problem is None else json.dumps([type(problem).__name__, asdict(problem)])
+
+
+def decode(encoded: str) -> Problem | None:
+    """The problem that `encode` has written. None if the text is empty or isn't valid.
+
+    The text may come from another machine or another version of Atoll, so this never raises.
+    """
+    try:
+        name, facts = json.loads(encoded)
+        kind = _TYPES[name]
+        problem: Problem = kind(*(_fact(facts[each.name], str(each.type)) for each in fields(kind)))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return None
+    return problem
+
+
+def _fact(value: object, annotation: str) -> object:
+    """A decoded value for a field with this annotation. Raises TypeError if it doesn't fit."""
+    match annotation, value:
+        case ("str", str()) | ("bool", bool()):
+            return value
+        case ("int", int(number)) | ("float", int(number) | float(number)) if (
+            0 <= number <= LARGEST_FACT
+        ):
+            return number
+        case "tuple[str, ...]", [_, *_] as items:
+            return tuple(_fact(item, "str") for item in items)
+    raise TypeError(f"expected {annotation}")
