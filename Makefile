@@ -48,7 +48,7 @@ help:
 	@echo 'make test-engines  try atoll up on real SSH, Slurm, Kubernetes and Ray; needs root'
 	@echo 'make test-trainers  run other trainers alone and at two sites; ROWS="trl timm" for some'
 	@echo 'make test-gpu  try Atoll on the GPUs here, and print a report for an issue'
-	@echo 'make check     check format, lint, types and structure'
+	@echo 'make check     check format, lint, shell scripts, types and structure'
 	@echo 'make audit     look for known vulnerabilities in the dependencies; asks osv.dev'
 	@echo 'make format    fix format and lint'
 	@echo 'make docs      build the site into build/site'
@@ -153,6 +153,7 @@ test-gpu: $(STAMP)
 check: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/shellcheck .ci/run $$(git ls-files '*.sh')
 	$(BIN)/mypy
 	$(PYTEST) -q tests/test_structure.py
 

@@ -22,7 +22,12 @@ from suites import stale_suites
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
 PYTHONS = ("python3.11", "python3.12", "python3.13")
-FILES = ("common/observe/dashboard/dashboard.html", "demo/demo.toml", "py.typed")
+FILES = (
+    "common/observe/dashboard/dashboard.html",
+    "demo/demo.toml",
+    "launcher/scripts/start.sh",
+    "py.typed",
+)
 """Some files that aren't Python, and are easily forgotten in a package."""
 MAX_LOSS = 3.0
 """The demo's held-out loss starts at 5.5, and should end near 2."""

@@ -255,6 +255,39 @@ def test_other_ways_to_delete_are_found(code: str) -> None:
     assert list(rules.deleting(ast.parse(code)))
 
 
+def test_one_script_deletes() -> None:
+    scripts = {path: path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.sh")}
+    deleting = [path for path, text in scripts.items() if any(rules.deleting_in_script(text))]
+    assert deleting == [SOURCE / "launcher/scripts/deleting.sh"]
+
+
+@pytest.mark.parametrize("code", ["rm a", "xargs /bin/rm", "a || rmdir b", "find . -delete"])
+def test_other_ways_to_delete_in_a_script_are_found(code: str) -> None:
+    assert list(rules.deleting_in_script(code))
+
+
+def test_python_strings_hold_no_shell_scripts() -> None:
+    """`atoll doctor` only prints commands for the user to run."""
+    paths = set(sources()) - {SOURCE / "cli/doctor.py"}
+    assert_none(listed(sorted(paths), lambda tree, _: rules.shell_scripts(tree)))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "a = 'cd work && make'",
+        "a = f'if [ -e {name} ]; then echo yes; fi'",
+        "a = f'for pid in {pids}; do kill $pid; done'",
+        "a = 'kill $(cat pid)'",
+        "a = 'ls | xargs cat'",
+        "a = 'read code; eval \"$code\"'",
+        "a = b'#!/bin/sh'",
+    ],
+)
+def test_shell_script_in_a_string_is_found(code: str) -> None:
+    assert list(rules.shell_scripts(ast.parse(code)))
+
+
 def test_wire_has_no_sockets() -> None:
     names = ("constants", "frames", "letters", "limits", "model_files", "records")
     paths = [SOURCE / "common" / "protocol" / f"{name}.py" for name in names]

@@ -6,6 +6,9 @@ Files that match are deleted one by one, and a folder goes if nothing else is le
 
 A name that a table lacks is left behind, and `atoll down` reports it. `tests/test_structure.py`
 checks that nothing deletes in another way, except temporary folders that delete themselves.
+
+On other machines, where Atoll may not be installed, `launcher/scripts/deleting.sh` does the
+deleting, with the names from this file.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from shlex import quote
 from typing import Protocol
 
 
@@ -83,7 +85,8 @@ _IN_REMOTE_PART = (
     r"copying-[A-Za-z0-9]{6}/.*",
     r"work/(.*/)?__pycache__/[^/]*\.pyc",
 )
-_REMOTE_NAMES = quote(r"\./(" + "|".join(_IN_REMOTE_PART) + ")")
+REMOTE_NAMES = r"\./(" + "|".join(_IN_REMOTE_PART) + ")"
+"""Matches Atoll's files in a part's folder on another machine, for `find` in `deleting.sh`."""
 is_stored_name = re.compile("|".join(IN_STORE)).fullmatch
 
 
@@ -123,110 +126,3 @@ def delete_own(folder: Path, patterns: Sequence[str]) -> None:
         elif [] in rests:
             delete_file(path)
     delete_if_empty(folder)
-
-
-# ---------------------------------------------------------------- on other machines
-# This is Bash, because Atoll may not be installed there. It runs in the folder of a part, where
-# `work` is the copy of the user's working folder, and `copies` lists the files that were copied.
-
-_STATS = r"""
-not_through_links() {  # a link may lead to the user's originals, which look like our copies
-    local -A is_real=([.]=1)
-    local name folder
-    while IFS= read -rd '' name; do
-        folder=${name%/*}
-        until [ -n "${is_real[$folder]}" ] || [ -L "$folder" ]; do
-            [[ $folder == */* ]] && folder=${folder%/*} || folder=.
-        done
-        [ -L "$folder" ] || { is_real[${name%/*}]=1; printf '%s\0' "$name"; }
-    done
-}
-stats() {  # mode-size-time name
-    not_through_links | xargs -r0 stat --printf '%f-%s-%.9Y %n\0' -- 2>/dev/null
-}
-declare -A copied
-if [ -e copies ]; then
-    while IFS= read -rd '' row; do copied[${row#* }]=${row%% *}; done <copies
-fi
-"""
-UNPACK_WORK = rf"""{_STATS}
-[ -e set-up ] || [ -e begun ] || touch begun
-mkdir -p work && draft=$(mktemp -d copying-XXXXXX) && tar -xzf work.tgz -C "$draft" || exit
-declare -A new
-while IFS= read -rd '' row; do new[${{row#* }}]=${{row%% *}}; done < <(
-    cd "$draft" && find . ! -type d -print0 | stats)
-rm -rf "$draft"
-: >copy-notes
-cd work || exit
-while IFS= read -rd '' row; do
-    name=${{row#* }} found=${{row%% *}}
-    if [ "$found" = "${{new[$name]}}" ]; then
-        continue
-    elif [ "$found" = "${{copied[$name]}}" ]; then  # our copy, and it is out of date
-        rm -f "$name"
-    elif [ -z "${{copied[$name]}}" ]; then
-        new[$name]=
-        echo "keeps the ${{name#./}} that was written there, and doesn't get yours" >>../copy-notes
-    elif [ -n "${{new[$name]}}" ] && [ "${{new[$name]}}" != "${{copied[$name]}}" ]; then
-        aside=$(mktemp -u "$name.site-XXXX") && mv -n "$name" "$aside" || exit
-        echo "had changed ${{name#./}} too: its version is now ${{aside#./}}" >>../copy-notes
-    fi
-done < <(printf '%s\0' "${{!copied[@]}}" "${{!new[@]}}" | sort -zu | stats)
-tar -xzf ../work.tgz --skip-old-files || exit
-for name in "${{!new[@]}}"; do
-    [ -z "${{new[$name]}}" ] || printf '%s %s\0' "${{new[$name]}}" "$name"
-done >../copies
-: >../work.tgz
-"""
-"""Repeats at a site what the user has done at home since the last copy, and nothing else.
-
-    the file at the site                      what happens
-    is an untouched copy                      it is replaced or deleted, as at home
-    was never copied, such as a checkpoint    it stays, even if home now has that name too
-    is a copy that the site has changed       it stays. If it has changed at home too, it is renamed
-"""
-LIST_OWN = rf"""{_STATS}
-own() {{
-    find . -xdev -regextype posix-extended ! -type d \
-        -regex {_REMOTE_NAMES} -print0
-    cat {PACKAGES}/*.files 2>/dev/null | sed -z 's|^|./{PACKAGES}/|' | not_through_links
-    [ -d work ] && [ ! -L work ] || return 0
-    while IFS= read -rd '' row; do
-        [ "${{row%% *}}" != "${{copied[${{row#* }}]}}" ] || printf './work/%s\0' "${{row#* ./}}"
-    done < <(cd work && printf '%s\0' "${{!copied[@]}}" | stats)
-    if [ -e set-up ]; then  # what the first setup has made
-        [ ! -e begun ] || since='-newer begun'  # not what it has moved here, or mounted
-        find ./work -xdev ! -type d $since ! -cnewer set-up -print0
-    fi
-    # Each later setup writes into its Python environment again.
-    find ./work -xdev -mindepth 2 \( -name pyvenv.cfg -o -name conda-meta \) -printf '%h\0' |
-        while IFS= read -rd '' env; do
-            find "$env"/{{pyvenv.cfg,conda-meta,bin,lib,lib64,include,share}} -xdev ! -type d \
-                -print0 2>/dev/null
-        done
-    true
-}}
-"""
-"""Defines `own`, which lists Atoll's files and the working copy, but not what a command wrote."""
-DELETE_LISTED = "xargs -r0 rm -f --"
-"""Deletes the files that are named on standard input."""
-DELETE_PART = rf"""
-if cd "$part" 2>/dev/null; then
-    {LIST_OWN}
-    # The list has to be complete first, because it depends on some of these files.
-    own | sort -zu | {DELETE_LISTED} || exit
-    find . -xdev -mindepth 1 -type d -empty -delete
-    left=$(pwd -P)
-    cd
-    if rmdir "$left" 2>/dev/null; then
-        left=
-    elif [ ! -L "$part" ]; then  # out of the way of the next run with this name
-        left=$(mktemp -u "$HOME/${{run##*/}}-${{part##*/}}-XXXX") && mv -T "$part" "$left" || exit
-    fi
-    [ -z "$left" ] || {{ printf '%s\0' "$left"; find "$left" ! -type d -printf '%s %T@ %P\0'; }}
-fi
-[ ! -L "$part" ] || rm -f "$part"
-rmdir "$run" "$HOME/.atoll" 2>/dev/null
-true
-"""
-"""Deletes what is Atoll's in `$part`. If anything else is left, it prints where, and lists it."""

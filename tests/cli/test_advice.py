@@ -31,9 +31,12 @@ def test_messages_name_only_options_that_exist() -> None:
     known = {*options(), "--head", "--config"}  # of `ray start` and `trl sft`
     known |= {"--accumulation", "--batch", "--warmup", "--max", "--seed"}  # of a user's script
     for path in SOURCE.rglob("*.py"):
-        if path.parent.name == "engines" or path.name == "deleting.py":
-            continue  # they write scripts for other programs
+        if path.parent.name == "engines":
+            continue  # they call other programs
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             text = node.value if isinstance(node, ast.Constant) else ""
             if isinstance(text, str) and " " in text and "python -m" not in text:
                 assert not set(OPTION.findall(text)) - known, f"{path}: {text}"
+    script = (SOURCE / "launcher/scripts/start.sh").read_text(encoding="utf-8")
+    for text in re.findall(r'"([a-z][^"\n]*)"', script):
+        assert not set(OPTION.findall(text)) - known, f"start.sh: {text}"

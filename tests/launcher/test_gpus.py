@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from atoll.launcher import scripts
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.engines.gpus import CUDA, HIP, LIST_GPUS, Gpus, described_gpus, share_gpus
+from atoll.launcher.engines.gpus import CUDA, HIP, Gpus, described_gpus, share_gpus
 from atoll.launcher.node.part import Part
 from cli.served import command
 from learner.unedited.test_any_command import LOOP
@@ -88,7 +89,9 @@ def test_gpus_are_listed(
 ) -> None:
     missing = dict.fromkeys(("amd-smi", "rocm-smi"), "exit 127")  # this machine may have them
     path = with_tools(BROKEN_DRIVER | missing | tools, tmp_path)
-    answer = subprocess.check_output(["sh", "-c", LIST_GPUS], env={"PATH": path, **variables})
+    answer = subprocess.check_output(
+        ["sh", "-c", scripts.program("list_gpus.sh")], env={"PATH": path, **variables}
+    )
     assert Gpus.listed_in(answer.decode()) == found
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 RANKS = """
 cli > demo
-> launcher > launcher.node > launcher.model > launcher.config
+> launcher > launcher.node > launcher.model > launcher.config, launcher.scripts
 > simulator
 > learner.unedited > learner.unedited.guess, integrations > learner.adapter > learner.dataloader
 > learner, syncer > syncer.merger
@@ -332,7 +332,44 @@ def deleting(tree: ast.AST) -> Iterator[Complaint]:
             if is_method or name == "rmtree" or (name, owner) == ("remove", "os"):
                 yield Complaint(node.lineno, f"use atoll.deleting, not {name}")
         elif isinstance(node, ast.Constant) and _SHELL_DELETES.search(str(node.value)):
-            yield Complaint(node.lineno, "shell code that deletes belongs in atoll.deleting")
+            yield Complaint(node.lineno, "shell code that deletes belongs in deleting.sh")
+
+
+_SCRIPT_DELETES = re.compile(r"(?<![\w.-])(rm|rmdir|unlink|shred)(?![\w.-])|\s--?(delete|remove)\b")
+
+
+def deleting_in_script(text: str) -> Iterator[Complaint]:
+    """Shell scripts delete files through the functions in `deleting.sh`."""
+    for number, line in enumerate(text.splitlines(), 1):
+        if not line.lstrip().startswith("#") and _SCRIPT_DELETES.search(line):
+            yield Complaint(number, "shell code that deletes belongs in deleting.sh")
+
+
+_SHELL_SYNTAX = re.compile(
+    r"""
+    ^\#!/ | \s(&&|\|\|)\s | \$\( | [;\n]\s*(then|do|done|fi|esac)[ ]*($|[;\n])
+    | (\]|\)\));\s*(then|do)\s | \s\|\s+(awk|cut|grep|head|sed|sort|tail|tr|xargs)\s
+    | "\$[\w@{].*[;\n] | [;\n].*"\$[\w@{] | /dev/null\s*;
+    """,
+    re.VERBOSE,
+)
+
+
+def shell_scripts(tree: ast.AST) -> Iterator[Complaint]:
+    """A string may hold one simple command. More belongs in a file that ShellCheck reads."""
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.JoinedStr):
+            pieces = (each.value if isinstance(each, ast.Constant) else "X" for each in node.values)
+            text = "".join(map(str, pieces))
+        elif isinstance(node, ast.Constant) and node not in docstrings:
+            text = (
+                node.value.decode("latin-1") if isinstance(node.value, bytes) else str(node.value)
+            )
+        else:
+            continue
+        if _SHELL_SYNTAX.search(text):
+            yield Complaint(node.lineno, "shell scripts belong in launcher/scripts/, as .sh files")
 
 
 def private_names(tree: ast.Module, public: Collection[str]) -> Iterator[Complaint]:

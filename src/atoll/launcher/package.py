@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import atoll
+from atoll.launcher import scripts
 from atoll.launcher.node.part import Brought, python_in
 from atoll.launcher.work import pack_private
-
-PROGRAM = b'#!/bin/sh\nexec "$ATOLL_PYTHON" -P -m atoll "$@"\n'
 
 
 class Package(NamedTuple):
@@ -30,7 +29,7 @@ def own_package() -> Package:
     root = Path(atoll.__file__).parent
     paths = [path for path in root.rglob("*") if "__pycache__" not in path.parts and path.is_file()]
     files = {f"atoll/{path.relative_to(root)}": path.read_bytes() for path in sorted(paths)}
-    whole = pack_private(files | {"bin/atoll": PROGRAM})
+    whole = pack_private(files | {"bin/atoll": scripts.program("atoll.sh").encode()})
     return Package(gzip.compress(whole, 3), hashlib.sha256(whole).hexdigest()[:12])
 
 

@@ -54,7 +54,7 @@ def _wrong(what: str, said: object) -> EngineError:
 
 
 def folders_in(text: str) -> dict[str, PartState]:
-    """The parts' folders. Each has four fields that end with a zero byte: see `Shell.folders`."""
+    """The parts' folders. Each has four fields that end with a zero byte: see `folders.sh`."""
     fields = text.split("\0")[:-1]
     if len(fields) % 4:
         raise _wrong("a list of parts", text)
@@ -88,7 +88,7 @@ def files_in(listing: bytes) -> list[PartFile]:
 
 
 def leftovers_in(said: bytes) -> list[Leftover]:
-    """What `deleting.DELETE_PART` has printed. The folder is only for the user to read."""
+    """What `delete_part` in `deleting.sh` has printed. The folder is only for the user to read."""
     folder, _, listing = said.partition(b"\0")
     files = files_in(listing)
     return [Leftover(printable(os.fsdecode(folder)), files)] if files else []

@@ -25,21 +25,6 @@ from atoll.launcher.node.part import Part
 
 CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 """AMD's gpus obey both, but only the second if that is set."""
-LIST_GPUS = """\
-amd_gpus() {
-    if [ -n "${ROCR_VISIBLE_DEVICES+set}" ]; then  # it numbers the visible ones anew
-        echo "$ROCR_VISIBLE_DEVICES" | tr , '\\n' | awk 'NF { print NR - 1 }'
-    else
-        PATH=$PATH:/opt/rocm/bin
-        amd-smi list --csv | cut -d, -f1 | grep -x '[0-9][0-9]*' ||
-            rocm-smi --showid --csv | sed -n 's/^card\\([0-9][0-9]*\\),.*/\\1/p'
-    fi
-}
-if [ -n "${HIP_VISIBLE_DEVICES+set}" ]; then echo "hip $HIP_VISIBLE_DEVICES"
-elif [ -n "${CUDA_VISIBLE_DEVICES+set}" ]; then echo "$CUDA_VISIBLE_DEVICES"
-else nvidia-smi --query-gpu=index --format=csv,noheader | grep -x '[0-9][0-9]*' || amd_gpus
-fi 2>/dev/null; true"""
-"""Shell code that prints the gpus that we may use, after the word `hip` if `HIP` names them."""
 
 
 class Gpus(NamedTuple):
@@ -50,7 +35,7 @@ class Gpus(NamedTuple):
 
     @classmethod
     def listed_in(cls, answer: str) -> Gpus:
-        """Read what `LIST_GPUS` has printed."""
+        """Read what `list_gpus.sh` has printed."""
         return cls(_gpus_in(answer), (HIP, CUDA) if "hip" in answer.split() else (CUDA,))
 
 

@@ -21,12 +21,13 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.private import replace_private
 from atoll.common.protocol.site import CLAIMS
 from atoll.deleting import IN_PART, delete_file, delete_own
+from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import Leftover
 from atoll.launcher.engines.calls import EngineError, call, last_line
-from atoll.launcher.engines.gpus import LIST_GPUS, Gpus, share_gpus
+from atoll.launcher.engines.gpus import Gpus, share_gpus
 from atoll.launcher.node.part import PART, SCRIPT, STOP_S, Part, PartState
 from atoll.launcher.node.state import STATE
 from atoll.threads import log_crash, new_thread
@@ -55,7 +56,8 @@ class Here(Engine):
         if any(part.table.nodes > 1 for part in parts):
             raise EngineError("this machine is only one node: remove `nodes`")
         self._num_sites = max(1, sum(not part.is_syncer for part in parts))
-        return share_gpus(parts, Gpus.listed_in(call(["sh", "-c", LIST_GPUS]).stdout))
+        listing = call(["sh", "-c", scripts.program("list_gpus.sh")]).stdout
+        return share_gpus(parts, Gpus.listed_in(listing))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         home = self._parts / part.name

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from atoll.common.protocol.addresses import Address
+from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import USE_BUCKET, Engine, label_of
@@ -32,17 +33,6 @@ LOST_S = 10
 """How long a pod stays on a node that doesn't answer. The default is five minutes."""
 HOPELESS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 NO_POD = "its Job has no pod: `kubectl describe job` says why"
-START = """\
-mkdir -p /atoll/part && cd /atoll/part &&
-    cp -fL /atoll-files/{start.sh,part.json,secrets.sh} . || exit
-cat /atoll-files/work-* >work.tgz
-NODE_RANK=$JOB_COMPLETION_INDEX ATOLL_CAN_MOVE=1 bash /atoll/part/start.sh &
-trap 'kill $!; wait $!; exit 75' TERM
-wait $!
-code=$?
-echo $code >/dev/termination-log
-[ $code = 2 ] || exit $code
-"""
 
 
 class Kubernetes(Engine):
@@ -123,7 +113,7 @@ class Kubernetes(Engine):
         container = {
             "name": "atoll",
             "image": table.image,
-            "command": ["bash", "-c", START],
+            "command": ["bash", "-c", scripts.program("k8s_pod.sh")],
             "env": [first_node] if table.nodes > 1 else [],
             "resources": {"limits": {GPU: table.num_gpus}} if table.num_gpus else {},
             "volumeMounts": [

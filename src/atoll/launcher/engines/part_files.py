@@ -12,19 +12,18 @@ import shutil
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from shlex import quote
 from tempfile import TemporaryDirectory
 from typing import IO
 
-from atoll.deleting import DELETE_LISTED, LIST_OWN, PACKAGES
+from atoll.deleting import REMOTE_NAMES
 from atoll.launcher.engines.answers import PartFile, digests_in, files_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.shell import Shell
+from atoll.launcher.scripts import function_call
 
 CHUNK_BYTES = 1 << 20
 RESERVE_BYTES = 5 * 10**9
 """Downloads leave this much of a disk free, or a tenth of a small one."""
-IN_FOLDER = '[ -d "$part" ] || exit 0; cd "$part" || exit'
 
 
 def spare_bytes(path: Path) -> int:
@@ -42,22 +41,17 @@ class PartFiles:
 
     def listed(self) -> list[PartFile]:
         """The regular files that were created or changed after the part's first setup."""
-        # The time of a file's last change can't be set back, unlike that of its contents.
-        code = f"""{IN_FOLDER}
-            [ ! -e set-up ] || newer='-cnewer set-up'
-            find . -xdev -path ./{PACKAGES} -prune -o -type f $newer -printf '%s %T@ %P\\0'"""
-        return files_in(self._shell.read(code, self._name))
+        return files_in(self._shell.read(_code_for("list_new_files"), self._name))
 
     def own(self) -> set[PurePosixPath]:
         """The files that are Atoll's or belong to the working copy, and so aren't results."""
-        names = self._shell.read(f"{IN_FOLDER}\n{LIST_OWN}\nown", self._name).split(b"\0")
+        code = _code_for("list_files_that_are_no_results", REMOTE_NAMES)
+        names = self._shell.read(code, self._name).split(b"\0")
         return {PurePosixPath(os.fsdecode(name)) for name in names}
 
     def has_files_in(self, folder: PurePosixPath) -> bool:
         """Whether this folder exists, and isn't empty. Raises if its disk can't be read."""
-        code = f"""if said=$(LC_ALL=C ls -A "$part"/{quote(str(folder))} 2>&1); then
-                echo "${{said:0:1}}"
-            elif [[ $said != *'No such file'* ]]; then echo "$said" >&2; false; fi"""
+        code = _code_for("print_if_not_empty", str(folder))
         return bool(self._shell.run(code, self._name).strip())
 
     def download(self, targets: Mapping[PartFile, Path]) -> set[PartFile]:
@@ -68,7 +62,7 @@ class PartFiles:
         if not targets:
             return set()
         paths = [file.path for file in targets]
-        code = 'cd "$part" && xargs -0 sha256sum --'
+        code = _code_for("print_digests")
         said = self._shell.run(code, self._name, _joined(paths), is_slow=True)
         digests = dict(zip(targets, digests_in(said, len(targets)), strict=True))
         due = {file: target for file, target in targets.items() if not os.path.lexists(target)}
@@ -87,7 +81,7 @@ class PartFiles:
                 f"{folder} has no room for {num_bytes / 1e6:,.1f} MB: free some space"
             )
         folder.mkdir(parents=True, exist_ok=True)
-        code = 'cd "$part" && xargs -0 cat --'
+        code = _code_for("print_contents")
         with (
             TemporaryDirectory(prefix=".atoll-", dir=folder) as drafts,
             self._shell.stream(code, self._name, _joined(file.path for file in targets)) as output,
@@ -109,8 +103,12 @@ class PartFiles:
 
     def delete_fetched(self, paths: Iterable[PurePosixPath]) -> None:
         """Delete files whose copies are verified, or aren't wanted."""
-        code = f"{IN_FOLDER}; {DELETE_LISTED}"
+        code = _code_for("delete_fetched_files")
         self._shell.run(code, self._name, _joined(paths), is_slow=True)
+
+
+def _code_for(function: str, *arguments: str) -> str:
+    return function_call("part_files.sh", function, *arguments)
 
 
 def _joined(paths: Iterable[PurePosixPath]) -> bytes:

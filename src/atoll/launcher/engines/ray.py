@@ -18,16 +18,16 @@ from typing import Any
 
 from atoll import threads
 from atoll.common.protocol.addresses import Address
-from atoll.deleting import DELETE_LISTED, DELETE_PART
+from atoll.deleting import REMOTE_NAMES
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine, ray_actors
 from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, last_line
-from atoll.launcher.engines.shell import folders_of
 from atoll.launcher.node.part import PART, STOP_S, Part, PartState, script_of
 from atoll.launcher.node.state import node_state_in
 from atoll.launcher.node.tunnel import CONNECT_S
+from atoll.launcher.scripts import function_call
 
 HEAD = "node:__internal_head__"
 CLIENT_PORT = 10001
@@ -182,9 +182,8 @@ class Ray(Engine):
             from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 
             bash = ray.remote(ray_actors.run_bash)
-            code = f"""{folders_of(self.run, name)}
-                printf %s "$part/log" | {DELETE_LISTED}
-                {DELETE_PART}"""
+            code = function_call("folders.sh", "select_part", self.run, name)
+            code += function_call("deleting.sh", "delete_part_and_log", REMOTE_NAMES)
             left = []
             for node in nodes:  # in turn, because they may share a home folder
                 there = bash.options(num_cpus=0, scheduling_strategy=On(node["NodeID"], soft=True))

@@ -16,28 +16,22 @@ from typing import IO
 
 from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
-from atoll.deleting import DELETE_PART, PACKAGES
+from atoll.deleting import PACKAGES, REMOTE_NAMES
 from atoll.launcher.config.run_folder import RunFolder
-from atoll.launcher.engines.answers import Leftover, folders_in, leftovers_in
+from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
-from atoll.launcher.node.part import PART, Part, PartState
-from atoll.launcher.node.state import STATE
+from atoll.launcher.node.part import Part
 from atoll.launcher.node.tunnel import SSH
 from atoll.launcher.package import own_package
+from atoll.launcher.scripts import function_call, one_line
 from atoll.launcher.work import pack_private
 
-READ_CODE = 'IFS= read -rd "" code; eval "$code"'
 BEGIN = "--- atoll ---"
 """What comes before this line was printed by the user's login scripts."""
 SSH_FAILED = 255
 LONGEST_BYTES = 1 << 28
 """The limit for a listing: some millions of files."""
 _LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
-
-
-def folders_of(run: str, name: str) -> str:
-    """Code that sets `$run` and `$part`."""
-    return f"run=$HOME/.atoll/{quote(run)}; part=$run/{quote(name)}"
 
 
 class Shell:
@@ -90,11 +84,13 @@ class Shell:
     @property
     def _command(self) -> list[str]:
         # A login shell sets up the PATH as the user knows it.
-        remote = [*SSH, *self.to, f"bash -lc {quote(READ_CODE)}"]
-        return remote if self.to else ["bash", "-c", READ_CODE]
+        read_code = one_line("read_code.sh")
+        remote = [*SSH, *self.to, f"bash -lc {quote(read_code)}"]
+        return remote if self.to else ["bash", "-c", read_code]
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
-        lines = [f"echo; echo {quote(BEGIN)}", folders_of(self._run, name), *self._relink(), code]
+        select_part = function_call("folders.sh", "select_part", self._run, name)
+        lines = ["echo", f"echo {quote(BEGIN)}", select_part, *self._relink(), code]
         return "\n".join(lines).encode() + b"\0" + data
 
     def _relink(self) -> Iterator[str]:
@@ -102,20 +98,17 @@ class Shell:
         machine may come back with an empty home, while that volume is intact.
         """
         for note in self._notes.glob("*.folder"):
-            link = f'"$run"/{quote(note.stem)}'
-            first, second = self._homes(note.read_text(encoding="utf-8"), note.stem)
-            yield f"""[ -e {link} ] || (cd; for home in {first} {second}; do
-                grep -qsE {self._stamps()} "$home/stamp" || continue
-                mkdir -pm 700 "$run" && ln -sfn "$(realpath "$home")" {link}; done)"""
+            homes = self._homes(note.read_text(encoding="utf-8"), note.stem)
+            yield function_call("folders.sh", "restore_link", note.stem, self._stamps(), *homes)
 
     def _stamps(self, *more_ids: str) -> str:
         """A pattern for the stamps of this run's parts."""
-        return quote(f"^({'|'.join([*self._folder.run_ids, *more_ids])})-")
+        return f"^({'|'.join([*self._folder.run_ids, *more_ids])})-"
 
-    def _homes(self, chosen: str, name: str) -> tuple[str, str]:
+    def _homes(self, chosen: str, name: str) -> list[str]:
         """A part's folder within the chosen one, and the one to use if another run has that."""
         home = f"{chosen.removeprefix('~/')}/atoll-{self._run}-{name}"
-        return quote(home), quote(f"{home}-{self._folder.run_id}")
+        return [home, f"{home}-{self._folder.run_id}"]
 
     def _check(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
@@ -130,41 +123,20 @@ class Shell:
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Copy a part's files, and run its setup."""
-        make = 'mkdir -p "$run" "$part"'
+        homes = []
         if part.table.folder:  # with a link, so that it is found without knowing the folder
             self._notes.mkdir(parents=True, exist_ok=True)
             write_whole(self._notes / f"{part.name}.folder", part.table.folder)
-            first, second = self._homes(part.table.folder, part.name)
-            make = f"""if [ ! -e "$part" ]; then
-                home={first}; mkdir -p "$run" "$(dirname "$home")"
-                mkdir "$home" 2>/dev/null || {{ home={second}; mkdir -p "$home"; }}
-                ln -sfn "$(realpath "$home")" "$part"; fi"""
-        files, unpack = part.to_files(work), ""
-        if part.brought:  # into a folder of its own, because an older one may still be in use
-            package = own_package()
-            files[f"{PACKAGES}/atoll.tgz"] = package.packed
-            unpack = f"""cd "$part/{PACKAGES}"; if [ ! -d {package.digest} ]; then
-                mkdir -p draft; tar -xzmf atoll.tgz --no-same-owner -C draft
-                find draft -type f -printf '{package.digest}/%P\\0' >{package.digest}.files
-                chmod u+x draft/bin/atoll; mv -T draft {package.digest}; fi"""
-        code = f"""(set -e; cd; umask 077; {make}
-            [ -s "$part/stamp" ] || echo {part.run_id}- >"$part/stamp"
-            grep -qE {self._stamps(part.run_id)} "$part/stamp" ||
-                {{ echo "$part belongs to another run: use another name" >&2; false; }}
-            chmod 700 "$part"; tar -xmf - --no-same-owner -C "$part"; {unpack})
-            [ $? = 0 ] || exit
-            bash "$part/start.sh" check"""
+            homes = self._homes(part.table.folder, part.name)
+        files, digest = part.to_files(work), ""
+        if part.brought:
+            files[f"{PACKAGES}/atoll.tgz"], digest = own_package()
+        stamps = self._stamps(part.run_id)
+        code = function_call("folders.sh", "prepare_part", part.run_id, stamps, digest, *homes)
         self.run(code, part.name, pack_private(files), is_slow=True)
-
-    def folders(self, is_running: str = "false") -> dict[str, PartState]:
-        """The parts that have a folder. `is_running` is code that tests `$part`."""
-        code = f"""field() {{ head -c 100000 "$part/$1" 2>/dev/null | tr -d '\\0'; }}
-            for part in "$run"/*; do [ -e "$part/stamp" ] || [ -e "$part/{PART}" ] || continue
-            ended=$({is_running} && echo running || field ended)
-            printf '%s\\0' "${{part##*/}}" "$(field stamp)" "$ended" "$(field {STATE})"; done"""
-        return folders_in(self.run(code))
 
     def remove(self, name: str) -> list[Leftover]:
         """Delete what Atoll has made for a part, and return where other files are left."""
         assert name, "without a name, this would move the whole run"
-        return leftovers_in(self.read(DELETE_PART, name))
+        code = function_call("deleting.sh", "delete_part", REMOTE_NAMES)
+        return leftovers_in(self.read(code, name))

@@ -16,6 +16,7 @@ from typing import Any
 
 from atoll.common.protocol.private import replace_private
 from atoll.core.settings import SettingsError
+from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines import Engine, label_of
 from atoll.launcher.engines.answers import Leftover
@@ -24,11 +25,6 @@ from atoll.launcher.node.part import Part, PartState, script_of
 
 OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
 """SkyPilot also runs on these. But other users share those machines, and could read our files."""
-RUN = """\
-chmod 700 ~/.atoll && mkdir -p ~/.atoll/part && cp -fL ~/.atoll/files/* ~/.atoll/part/
-export NODE_RANK=$SKYPILOT_NODE_RANK MASTER_ADDR=$(echo "$SKYPILOT_NODE_IPS" | head -1)
-ATOLL_CAN_MOVE=1 exec bash ~/.atoll/part/start.sh
-"""
 NO_JOBS = "No in-progress managed jobs"
 """What SkyPilot says if it has no controller that is up."""
 WAITING = ("PENDING", "SUBMITTED", "STARTING", "RECOVERING")
@@ -76,7 +72,7 @@ class Sky(Engine):
             "num_nodes": table.nodes,
             "resources": {key: value for key, value in resources.items() if value} | table.options,
             "file_mounts": {"~/.atoll/files": files},
-            "run": RUN,
+            "run": scripts.program("sky_task.sh"),
         }
 
     def check(self, parts: Sequence[Part]) -> list[Part]:

@@ -12,34 +12,14 @@ from collections.abc import Sequence
 
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import HERE
+from atoll.launcher.engines.answers import folders_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import ShellEngine
 from atoll.launcher.node.part import Part, PartState, script_of
-from atoll.launcher.node.state import STATE
+from atoll.launcher.scripts import function_call, program
 
 NOTICE_S = 90
 """How long before its time limit a job is told to leave."""
-JOB = """\
-#!/bin/bash
-{options}
-
-export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -1)
-# With this job name, Lightning starts its own processes instead of expecting a task for each GPU.
-node='SLURM_JOB_NAME=bash NODE_RANK=$SLURM_NODEID ATOLL_CAN_MOVE=1 exec bash "$PWD/start.sh" tied'
-# When one node has ended, the others get ten minutes, for example to save a model.
-coproc step {{ exec srun --kill-on-bad-exit=0 --wait=600 bash -c "$node" >&2; }}
-pid=$step_PID
-# Closing the step's input stops it in order. `scancel` sends TERM, which must not requeue the job.
-trap "told=time; exec ${{step[1]}}>&-" USR1
-trap 'told=stop' TERM
-wait $pid
-while [ -n "$told" ] && kill -0 $pid 2>/dev/null; do wait $pid; done
-case $told,$(cat ended 2>/dev/null) in
-stop,* | *,0 | *,2) exit "$(grep -s . ended || echo 75)" ;;
-*) : >ended; scontrol requeue "$SLURM_JOB_ID" ;;
-esac
-"""
-QUEUE = 'squeue --noheader --user "$(id -un)"'
 
 
 class Slurm(ShellEngine):
@@ -76,7 +56,7 @@ class Slurm(ShellEngine):
             for key, value in options.items()
             if value != "" and value is not False
         ]
-        return JOB.format(options="\n".join(lines))
+        return program("slurm_job.sh", lines)
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
         for part in parts:
@@ -94,17 +74,13 @@ class Slurm(ShellEngine):
         return f"{self._job(part)}\n# ---- start.sh\n{script_of(part)}"
 
     def start(self, part: Part) -> None:
-        # sbatch would store this machine's environment, with the secrets, in Slurm's files.
-        code = f"""[ -z "$({QUEUE} --name {self._job_name(part.name)})" ] || exit 0
-            unset -v ATOLL_PART {" ".join(part.secrets)}
-            cd "$part" && : >ended >{STATE} && echo {part.stamp} >stamp && sbatch"""
+        job_name = self._job_name(part.name)
+        code = function_call("slurm.sh", "submit_job", job_name, part.stamp, *part.secrets)
         self._first.run(code, part.name, self._job(part).encode())
 
     def unchecked_states(self) -> dict[str, PartState]:
-        code = f"""{QUEUE} --format '%T|%r|%j' ||
-            {{ echo 'there is no Slurm there, or it is down: name a login node' >&2; false; }}"""
-        queue = self._first.run(code)
-        found = self._first.folders()
+        queue = self._first.run(function_call("slurm.sh", "list_jobs"))
+        found = folders_in(self._first.run(function_call("folders.sh", "list_parts", "false")))
         for state, why, job in re.findall(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$", queue):
             name = job.removeprefix(self._job_name(""))
             if name != job:
@@ -117,10 +93,4 @@ class Slurm(ShellEngine):
         return found
 
     def stop(self, name: str) -> None:
-        job = f"--name {shlex.quote(self._job_name(name))}"
-        code = f"""scancel --user "$(id -un)" {job} || exit
-            while left=$({QUEUE} {job}) || exit; [ -n "$left" ]; do
-                [ $SECONDS -lt {NOTICE_S} ] || {{ echo "its job hasn't ended yet"; exit 1; }}
-                sleep 1
-            done"""
-        self._first.run(code)
+        self._first.run(function_call("slurm.sh", "cancel_job", self._job_name(name), NOTICE_S))

@@ -1,7 +1,7 @@
 """Parts on machines that `ssh` reaches. They need Linux and Bash, but no root and no open port.
 
 A part's processes carry its folder in their environment. That is how they are found again, even if
-their parent was killed. After a reboot, cron or systemd starts it again (`reboot.py`).
+their parent was killed. After a reboot, cron or systemd starts it again (`reboot.sh`).
 """
 
 from __future__ import annotations
@@ -10,36 +10,30 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from shlex import join, quote
+from shlex import join
 from tempfile import NamedTemporaryFile
 
 from atoll.common.protocol.addresses import Address, is_loopback
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines import Engine
-from atoll.launcher.engines.answers import Leftover, host_keys_in, server_in
+from atoll.launcher.engines.answers import Leftover, folders_in, host_keys_in, server_in
 from atoll.launcher.engines.calls import EngineError, call
-from atoll.launcher.engines.gpus import LIST_GPUS, Gpus, share_gpus
+from atoll.launcher.engines.gpus import Gpus, share_gpus
 from atoll.launcher.engines.part_files import PartFiles
-from atoll.launcher.engines.reboot import REMOVE_AT_BOOT, add_at_boot
 from atoll.launcher.engines.shell import Shell
-from atoll.launcher.node.part import PART, STOP_S, Part, PartState, SshTunnel
-from atoll.launcher.node.state import STATE
+from atoll.launcher.node.part import STOP_S, Part, PartState, SshTunnel
 from atoll.launcher.node.tunnel import (
     CONNECT_S,
     SSH,
-    WAIT_FOR_BEATS,
     WAIT_FOR_STDIN,
     Forward,
     authorized_line,
     forwarding,
     listening,
+    wait_for_beats,
 )
-
-MAIN = 'grep -lsz -e "^$part/start.sh$" -e "^$part/part.json$" /proc/[0-9]*/cmdline | cut -d/ -f3'
-ALL = 'grep -lsz "^ATOLL_PART=$part$" /proc/[0-9]*/environ | cut -d/ -f3'
-"""Code that lists the two main processes of a part, and all of its processes."""
-KEYS = '"$HOME/.ssh/authorized_keys"'
+from atoll.launcher.scripts import function_call, program
 
 
 class ShellEngine(Engine):
@@ -62,17 +56,13 @@ class ShellEngine(Engine):
 
     def finds(self, tunnel: SshTunnel) -> bool:
         # A private address may lead to another machine there, so the server's key has to match.
-        scans = (
-            f"ssh-keyscan -T {CONNECT_S} -p {port} {quote(host)} &" for host, port in tunnel.routes
-        )
-        said = self._first.run(
-            f"{' '.join(scans)} wait; echo ${{HTTPS_PROXY:+proxy}}${{https_proxy:+proxy}}"
-        )
+        routes = [word for route in tunnel.routes for word in route]
+        said = self._first.run(function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes))
         return said.endswith("proxy\n") or bool(host_keys_in(said) & host_keys_in(tunnel.host_keys))
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
         remote = [node for node in self._nodes if node.to]
-        return [[*SSH, *listening(port), *node.to, WAIT_FOR_BEATS] for node in remote]
+        return [[*SSH, *listening(port), *node.to, wait_for_beats()] for node in remote]
 
     def how_to_copy(self, folder: str) -> str:
         *port, login = self._first.to or [""]
@@ -81,7 +71,7 @@ class ShellEngine(Engine):
         return join(["scp", "-r", *(["-P", port[1]] if port else []), f"{login}:{folder}", "."])
 
     def logs(self, name: str, num_lines: int) -> str:
-        code = f'[ ! -e "$part/log" ] || tail -n {num_lines} "$part/log"'
+        code = function_call("folders.sh", "print_log", num_lines)
         return "".join(node.run(code, name) for node in reversed(self._nodes))
 
     def files(self, name: str) -> list[PartFiles]:
@@ -91,7 +81,7 @@ class ShellEngine(Engine):
         return [left for node in self._nodes for left in node.remove(name)]
 
     def unchecked_syncer(self) -> bytes | None:
-        return self._first.read(f'[ ! -e "$part/{PART}" ] || cat "$part/{PART}"', SYNCER)
+        return self._first.read(function_call("folders.sh", "print_part_json"), SYNCER)
 
 
 class Ssh(ShellEngine):
@@ -114,50 +104,45 @@ class Ssh(ShellEngine):
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes != len(self._nodes) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        of_nodes = [Gpus.listed_in(node.run(LIST_GPUS)) for node in self._nodes]
+        of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._nodes]
         return share_gpus(parts, min(of_nodes, key=lambda gpus: len(gpus.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)
         if part.public_key:
-            line = quote(authorized_line(part.public_key, part.port, self._comment))
-            self._first.run(
-                f"""umask 077; mkdir -p "$HOME/.ssh"; grep -qsxF {line} {KEYS} && exit
-                [ -z "$(tail -c1 {KEYS} 2>/dev/null)" ] || echo >>{KEYS}; echo {line} >>{KEYS}"""
-            )
+            line = authorized_line(part.public_key, part.port, self._comment)
+            self._first.run(function_call("ssh.sh", "authorize_key", line))
 
     def start(self, part: Part) -> None:
         master = self._server[0] if len(self._nodes) > 1 else ""
         for rank, node in enumerate(self._nodes):
-            where = f"NODE_RANK={rank} MASTER_ADDR={quote(master)}" if master else ""
-            start = f"""[ -z "$({MAIN})" ] || exit 0
-                cd "$part" && : >ended >{STATE} && echo {part.stamp} >stamp || exit
-                ATOLL_PART=$part {where} setsid bash "$part/start.sh" >>log 2>&1 </dev/null &"""
-            wait = f'while kill -0 $! 2>/dev/null && [ -z "$({MAIN})" ]; do sleep 0.1; done'
-            node.run("\n".join([add_at_boot(start), start, wait]), part.name)
+            variables = [f"NODE_RANK={rank}", f"MASTER_ADDR={master}"] if master else []
+            at_boot = function_call("reboot.sh", "enable_start_at_boot", part.stamp, *variables)
+            now = function_call("ssh.sh", "start_part", part.stamp, *variables)
+            node.run(at_boot + now, part.name)
 
     def unchecked_states(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
         for node in self._nodes:
-            for name, state in node.folders(f'[ -n "$({MAIN})" ]').items():
+            listing = node.run(function_call("ssh.sh", "list_ssh_parts"))
+            for name, state in folders_in(listing).items():
                 # The first node speaks for a site, but the site needs all of its nodes.
                 if name not in found or (found[name].is_active and not state.is_active):
                     found[name] = state
         return found
 
     def stop(self, name: str) -> None:
-        tell = f"for pid in $({MAIN}); do kill -- -$pid || kill $pid; done 2>/dev/null; true"
-        wait = f"""while [ -n "$({MAIN})" ] && [ $SECONDS -lt {STOP_S} ]; do sleep 0.3; done
-            kill -KILL $({ALL}) 2>/dev/null; true"""
-        for code in (tell, wait, REMOVE_AT_BOOT):
+        tell = function_call("ssh.sh", "ask_part_to_stop")
+        wait = function_call("ssh.sh", "wait_then_kill_part", STOP_S)
+        disable = function_call("reboot.sh", "disable_start_at_boot")
+        for code in (tell, wait, disable):
             for node in self._nodes:
                 node.run(code, name, is_slow=code is wait)
 
     def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:
-            ending = quote(f" {self._comment}$".replace(".", r"\."))
-            delete = f"sed -i --follow-symlinks /{ending}/d {KEYS}"
-            self._first.run(f"! grep -qs {ending} {KEYS} || {delete}")
+            ending = f" {self._comment}$".replace(".", r"\.")
+            self._first.run(function_call("ssh.sh", "revoke_keys", ending))
         return super().remove(name)
 
     # ------------------------------------------------------------ hosting the syncer
@@ -174,7 +159,7 @@ class Ssh(ShellEngine):
         # A site in the same private network may only know the machine's own address.
         routes = dict.fromkeys([(mine["hostname"], int(mine["port"])), self._server])
         # The first route may lead through a gateway with keys of its own.
-        keys = host_keys_in(self._first.run("cat /etc/ssh/ssh_host_*_key.pub 2>/dev/null; true"))
+        keys = host_keys_in(self._first.run(function_call("ssh.sh", "print_host_keys")))
         keys |= self._accepted_keys(mine)
         return SshTunnel(mine["user"], tuple(routes), "\n".join(sorted(keys)))
 

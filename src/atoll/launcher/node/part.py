@@ -30,14 +30,15 @@ from msgspec.structs import replace
 
 from atoll import __version__
 from atoll.common.protocol.site import KEEPS_OFF_HUB, MISTAKE, UNDER_UP
-from atoll.deleting import PACKAGES, UNPACK_WORK
+from atoll.deleting import PACKAGES
+from atoll.launcher import scripts
 from atoll.launcher.config.sites import SYNCER, SiteTable
 from atoll.launcher.node.restarts import HEALTHY_S
 from atoll.launcher.node.state import NodeState, node_state_in
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
 COPY_NOTES = "copy-notes"
-"""Says which files of the working folder the site had written itself (`deleting.UNPACK_WORK`)."""
+"""Says which files of the working folder the site had written itself (`deleting.sh`)."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
 """An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
 STOP_S = 900
@@ -201,38 +202,43 @@ class PartState(NamedTuple):
 
 
 def script_of(part: Part) -> str:
-    """The text of `start.sh`."""
-    table, atoll = part.table, shlex.join(part.atoll)
-    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
-    exports = [f"export {name}={shlex.quote(value)}" for name, value in env.items()]
-    if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
-        exports += [
-            f"export NNODES={table.nodes} MASTER_PORT={part.master_port}",
-            "export PET_NNODES=$NNODES PET_NODE_RANK=$NODE_RANK",
-            "export PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$MASTER_PORT",
-        ]
-    elif not part.is_syncer:  # the default port may be taken by another site on this machine
-        exports.append(f"export PET_MASTER_PORT={part.master_port}")
-    if table.num_gpus and not part.is_syncer:
-        exports.append(f"export PET_NPROC_PER_NODE={table.num_gpus}")
-    checks = [_VERSION.format(version=__version__)] if atoll == "atoll" else []
-    if part.brought:
-        checks = [f"export PATH=$atoll_home/{PACKAGES}/{part.brought.digest}/bin:$PATH\n"]
-    if table.command and not part.is_syncer:
-        checks.append(_COMMAND.format(program=shlex.quote(shlex.split(table.command)[0])))
-    if part.brought:
-        checks.append(_bringing(part.brought))
-    return _SCRIPT.format(
-        part=part,
-        unpack=UNPACK_WORK,
-        exports="\n".join(exports),
-        setup=table.setup.strip() or ": no setup",
-        checks="".join(checks),
-        atoll=atoll,
-        max_deaths=MAX_DEATHS,
-        replace_s=REPLACE_S,
-        can_move=CAN_MOVE,
+    """The text of a part's `start.sh`. `launcher/scripts/start.sh` explains the variables."""
+    table, brought = part.table, part.brought
+    has_command = bool(table.command) and not part.is_syncer
+    trainer = list(brought.trainer) if brought else []
+    is_python_known = bool(trainer and _PYTHON.fullmatch(trainer[-1]))
+    bring_options = ["trainer" if trainer else "alone", *brought.requirements] if brought else []
+    return scripts.program(
+        "start.sh",
+        [f'# This is "{part.name}" of the run "{part.run}".'],
+        atoll_name=part.name,
+        atoll_num_nodes=table.nodes,
+        atoll_environment=[f"{name}={value}" for name, value in _environment_of(part).items()],
+        atoll_setup=table.setup.strip(),
+        atoll_program=shlex.split(table.command)[0] if has_command else "",
+        atoll_command=list(part.atoll),
+        atoll_version=__version__ if part.atoll == ("atoll",) else "",
+        atoll_copy=f"{PACKAGES}/{brought.digest}" if brought else "",
+        atoll_python=trainer if is_python_known else [],
+        atoll_trainer=trainer[0] if trainer else "",
+        atoll_bring_options=bring_options,
+        atoll_max_deaths=MAX_DEATHS,
+        atoll_pause_s=REPLACE_S,
     )
+
+
+def _environment_of(part: Part) -> dict[str, str]:
+    """The environment variables that are the same on all of a part's nodes, except its secrets."""
+    table, port = part.table, str(part.master_port)
+    env = {"PYTHONUNBUFFERED": "1", UNDER_UP: "1", **table.env}
+    if table.nodes > 1:  # torchrun reads the names with PET_, other launchers those without
+        env["NNODES"] = env["PET_NNODES"] = str(table.nodes)
+        env["MASTER_PORT"] = env["PET_MASTER_PORT"] = port
+    elif not part.is_syncer:  # the default port may be taken by another site on this machine
+        env["PET_MASTER_PORT"] = port
+    if table.num_gpus and not part.is_syncer:
+        env["PET_NPROC_PER_NODE"] = str(table.num_gpus)
+    return env
 
 
 def python_in(command: str) -> tuple[str, ...]:
@@ -244,98 +250,6 @@ def python_in(command: str) -> tuple[str, ...]:
     return tuple(words[:1])
 
 
-def _bringing(brought: Brought) -> str:
-    """Code that finds the trainer's Python, and makes Atoll run in it."""
-    python, find = shlex.join(brought.trainer), ""
-    if not (brought.trainer and _PYTHON.fullmatch(brought.trainer[-1])):
-        python, find = '"$atoll_python"', _FIND_PYTHON.format(program=python or "true")
-    script = f'"$atoll_home/{PACKAGES}/{brought.digest}/atoll/launcher/node/bring.py"'
-    arguments = shlex.join(["trainer" if brought.trainer else "alone", *brought.requirements])
-    return find + _BRING.format(command=f"{python} {script} {arguments}")
-
-
 _PYTHON = re.compile(r"(.*/)?python[0-9.]*")
 _RUNNERS = ("uv", "poetry", "pdm", "pipenv", "pixi", "hatch", "conda", "mamba", "micromamba")
 """With `run`, these programs choose an environment."""
-_FIND_PYTHON = """\
-atoll_python=$(head -c 300 "$(command -v {program})" 2>/dev/null |
-    LC_ALL=C sed -n '1s|^#! *\\(/[^ ]*/python[0-9.]*\\).*|\\1|p')
-[ -n "$atoll_python" ] || atoll_python=$(command -v python3 || command -v python) ||
-    refuse "there is no Python here: let --setup install one, or activate its environment"
-"""
-_BRING = """\
-atoll_code=$({command}) || finish 2
-eval "${{atoll_code##*$'\\n'}}"
-"""
-_VERSION = """\
-found=$(atoll --version 2>&1) ||
-    refuse "Atoll isn't installed: let the setup command install it, or activate its environment"
-[[ $found == *"atoll {version}" ]] ||
-    refuse "this machine has $found, but the run needs {version}: let the setup install that"
-"""
-_COMMAND = """\
-command -v {program} >/dev/null ||
-    refuse "there is no command" {program} "here: let the setup install or activate it"
-"""
-_SCRIPT = """\
-#!/bin/bash
-# Starts "{part.name}" of the run "{part.run}" on this node, and keeps it running.
-#   start.sh check    only set up      start.sh probe    also try to reach the syncer
-#   start.sh tied     stop when standard input closes
-atoll_home=$(cd "$(dirname "$0")" && pwd) atoll_mode=$1
-shift $#
-chmod -R go= "$atoll_home"/{{part.json,secrets.sh}}
-finish() {{
-    trap - EXIT
-    if [ "$atoll_mode" != check ] && [ "$atoll_mode" != probe ]; then
-        echo "{part.name} has ended on $HOSTNAME with code $1"
-        echo "$1" >"$atoll_home/ended"
-    fi
-    [ -z "$atoll_watcher" ] || kill "$atoll_watcher" 2>/dev/null
-    exit "$1"
-}}
-refuse() {{ echo "atoll: $*" >&2; finish 2; }}
-trap 'finish 75' TERM
-if [ "$atoll_mode" = tied ]; then
-    # Without the part's lock, or the part would seem to run on after this script was killed.
-    {{ eval "exec $ATOLL_LOCK>&-"; read -r _; kill $$; }} <&0 &
-    atoll_watcher=$!
-fi
-exec </dev/null
-[ "$atoll_mode" = check ] || [ "$atoll_mode" = probe ] || : >"$atoll_home/state.json"
-
-if [ -z "$ATOLL_IN_PLACE" ]; then
-    cd "$atoll_home" || finish 2
-    [ ! -s work.tgz ] || ({unpack}) || refuse "can't unpack the working folder: see above"
-    mkdir -p work && cd work || finish 2
-fi
-. "$atoll_home/secrets.sh"
-{exports}
-
-trap 'refuse "the setup command failed: see its output above"' EXIT
-set -e
-{setup}
-set +eu
-trap - EXIT
-# Whatever is newer than this mark is a result. The times of files have steps of up to 10 ms.
-[ -e "$atoll_home/set-up" ] || {{ touch "$atoll_home/set-up"; sleep 0.02; }}
-{checks}\
-[ "$atoll_mode" = check ] && exit 0
-[ "$atoll_mode" = probe ] && exec {atoll} part --probe "$atoll_home/part.json"
-
-# The supervisor decides about restarts. This loop only replaces a supervisor that has died itself.
-deaths=0
-while :; do
-    began=$SECONDS
-    {atoll} part "$atoll_home/part.json" &
-    trap 'kill $! 2>/dev/null; wait $! && finish 0; finish 75' TERM
-    wait $!
-    code=$?
-    case $code,${can_move} in 0,* | 2,* | 1,1) finish $code ;; esac
-    deaths=$((SECONDS - began > 60 ? 1 : deaths + 1))
-    ((deaths < {max_deaths})) || refuse "its supervisor keeps dying: repeat 'atoll up'"
-    echo "atoll: the supervisor of {part.name} has died with code $code" >&2
-    sleep $(({replace_s} * deaths * deaths)) &
-    wait $!
-done
-"""

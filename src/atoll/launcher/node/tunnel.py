@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from atoll.common.links.proxy import proxy_for
 from atoll.common.protocol.private import replace_private
+from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import LOOPBACK
 from atoll.launcher.node.part import SshTunnel
 from atoll.threads import exit_on_crash, new_thread
@@ -34,15 +35,8 @@ SSH = ("ssh", "-T", "-oBatchMode=yes", f"-oConnectTimeout={CONNECT_S}", "-oServe
 WAIT_FOR_STDIN = "cat >/dev/null"
 """What a tunnel's session runs. It ends when the process that opened the tunnel dies."""
 BEAT_S = 5.0
-WAIT_FOR_BEATS = "exec bash -c " + shlex.quote(
-    "while read -rt 30 _; code=$?; ((code == 0)); do :; done; ((code < 128)) || kill $PPID"
-)
-"""The same for a tunnel that listens at the server. If the client goes to sleep, the server would
-keep the port for hours, and refuse the client's next tunnel. So this ends its own connection."""
 PAUSE_S, LONGEST_PAUSE_S = 0.5, 10.0
 ALIAS = "atoll-syncer"
-IGNORING_SIGNALS = ("sh", "-c", 'trap "" TERM INT; exec "$@"', "sh")
-"""Schedulers send SIGTERM to every process, but the learner needs the tunnel to leave."""
 THROUGH_PROXY = (
     f"-oProxyCommand={shlex.quote(sys.executable)} -m atoll.common.links.proxy %h %p",
     "-oProxyUseFdpass=yes",
@@ -80,10 +74,23 @@ def listening(port: int) -> list[str]:
     return ["-oExitOnForwardFailure=yes", "-R", f"{LOOPBACK}:{port}:{LOOPBACK}:{port}"]
 
 
+def wait_for_beats() -> str:
+    """The remote command of a reverse tunnel. It ends the connection if the heartbeats stop."""
+    return f"exec bash -c {shlex.quote(scripts.one_line('wait_for_beats.sh'))}"
+
+
+def _shielded_ssh() -> list[str]:
+    """An `ssh` command that ignores SIGTERM.
+
+    Schedulers send SIGTERM to every process, but the learner needs its tunnel to leave the run.
+    """
+    return ["sh", "-c", scripts.one_line("ignore_signals.sh"), "sh", *SSH]
+
+
 def commands_to_relay(ports: tuple[int, int]) -> list[list[str]]:
     """The relay's port is on Slurm's login node. Other sites have it themselves."""
     login = os.environ.get("SLURM_SUBMIT_HOST")
-    ssh = [*IGNORING_SIGNALS, *SSH, "-oStrictHostKeyChecking=accept-new", *forwarding(*ports)]
+    ssh = [*_shielded_ssh(), "-oStrictHostKeyChecking=accept-new", *forwarding(*ports)]
     return [[*ssh, login, WAIT_FOR_STDIN]] if login else []
 
 
@@ -93,7 +100,7 @@ def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> 
     replace_private(key, tunnel.key.encode())
     known = "".join(f"{ALIAS} {line}\n" for line in tunnel.host_keys.splitlines())
     replace_private(hosts, known.encode())
-    ssh = [*IGNORING_SIGNALS, *SSH, "-F", "none", "-i", str(key)]
+    ssh = [*_shielded_ssh(), "-F", "none", "-i", str(key)]
     ssh += ["-oIdentitiesOnly=yes", f"-oHostKeyAlias={ALIAS}", f'-oUserKnownHostsFile="{hosts}"']
     ssh += [f"-oStrictHostKeyChecking={'yes' if known else 'accept-new'}", "-l", tunnel.user]
     jumps: list[list[str]] = [[]]
