@@ -1,4 +1,8 @@
-"""How many cores, and how much memory and disk this process may use, also in a container."""
+"""How many CPU cores, and how much memory and disk space this process may use.
+
+In a container, the operating system reports the whole host's cores and memory, so these functions
+also read the container's limits (cgroups).
+"""
 
 from __future__ import annotations
 
@@ -9,13 +13,13 @@ from pathlib import Path
 
 CGROUP = Path("/sys/fs/cgroup")
 STATE_SHARE = 1 / 3
-"""The share of memory for the mergers' state. The rest of that goes to disk."""
+"""The share of the syncer's memory for the mergers' state. State that doesn't fit goes to disk."""
 UPLOAD_SHARE = 1 / 3
-"""The share of memory for uploads."""
+"""The share of the syncer's memory for uploads that are waiting to be merged."""
 
 
 def num_cores() -> int:
-    """The usable cores."""
+    """The number of cores that this process may use, given its CPU affinity and its quota."""
     found = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     with suppress(OSError, ValueError):
         quota, period = map(int, (CGROUP / "cpu.max").read_text().split())
@@ -24,7 +28,7 @@ def num_cores() -> int:
 
 
 def memory_bytes() -> int:
-    """The usable memory."""
+    """The machine's physical memory, or the container's limit if that is lower."""
     found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for name in ("memory.max", "memory/memory.limit_in_bytes"):
         with suppress(OSError, ValueError):
@@ -33,7 +37,10 @@ def memory_bytes() -> int:
 
 
 def free_memory_bytes() -> int:
-    """The memory that is still free, counting caches as free. All of it if the OS doesn't say."""
+    """The memory that is still free, counting caches as free.
+
+    If the operating system doesn't report that, this returns `memory_bytes()`.
+    """
     found = memory_bytes()
     with suppress(OSError, LookupError, ValueError):
         if found < os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"):  # in a container
@@ -44,7 +51,7 @@ def free_memory_bytes() -> int:
 
 
 def nearest_existing(path: Path) -> Path:
-    """The path itself, or the folder in which it would be created."""
+    """The path itself if it exists, otherwise its nearest ancestor that does."""
     path = path.absolute()
     return next(folder for folder in (path, *path.parents) if os.access(folder, os.F_OK))
 
@@ -55,4 +62,5 @@ def free_disk_bytes(path: Path) -> int:
 
 
 def _figures(path: Path) -> dict[str, int]:
+    """Parse a file whose lines begin with a name and a number, such as /proc/meminfo."""
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}

@@ -1,8 +1,13 @@
-"""Asks a syncer for the run's status, and sends it the operator's commands, such as ending the run.
+"""A client for the syncer's status and commands, for programs that don't train.
 
-It isn't an error if the syncer doesn't answer, because it may be restarting. The result then
-contains the last known status, the reason, and how long the syncer has been silent. After a run has
-ended, its final status is read from its folder or bucket.
+`atoll watch`, `atoll up` and others poll the run's status with a `Watcher`. The functions below it
+each send one request: `ask_to_*` are an operator's commands, such as ending the run, and `tell_*`
+report something about a site. All of them work over the network and through a store (a bucket or a
+shared folder), depending on the invite.
+
+For a poll, it isn't an error if the syncer doesn't answer, because it may be restarting. The result
+then contains the last known status, the reason, and how long the syncer has been silent. After a
+run has ended, its final status is read from its folder or bucket.
 """
 
 from __future__ import annotations
@@ -47,12 +52,15 @@ from atoll.common.store.places import store_at
 from atoll.core.events import Listed
 
 STATUS_S = 2.0
+"""The default time limit for a request."""
 LETTER_S = 5.0
 """Extra time for a request and its response to pass through a store."""
 FRESH_S = 3 * SAVE_EVERY_S
+"""A status in the store counts as current if the syncer has saved it within this time."""
 ENTRY_S = 2.0
 """A syncer that is running writes a log entry within this time."""
 CLOSE_S = 1.0
+"""How long to wait for a connection through a store to close."""
 STOP_S = 30.0
 """How long to wait for the response to a command. The syncer's machine may be busy."""
 
@@ -64,7 +72,7 @@ class RefusedHereError(ValueError):
 
 
 class UnknownInviteError(RefusedHereError):
-    """The syncer hasn't issued this invite. It may be the syncer of another run."""
+    """The syncer didn't issue this invite. The syncer may belong to another run."""
 
 
 class UnreachableError(ValueError):
@@ -80,8 +88,9 @@ class Poll:
     status: Status
     why: str = ""
     silent_s: float = 0.0
+    """How long polls have gone unanswered."""
     is_store_at_fault: bool = False
-    """The store is down or lists late, so nothing is known about the syncer."""
+    """Whether the store is down or its listings lag, so that nothing is known about the syncer."""
 
     @property
     def answers(self) -> bool:
@@ -91,13 +100,15 @@ class Poll:
 
 @dataclass(slots=True)
 class Watcher:
-    """Polls the status, and remembers the last one."""
+    """Polls a run's status, and remembers the last status that it received."""
 
     invite: Invite
     blobs: Blobs | None = None
     """The store with the run's log, if this machine can read it."""
     _last: Status = field(default_factory=Status)
     _silent_since_s: float = -1.0
+    """The monotonic time of the first unanswered poll in a row. Negative while the syncer answers.
+    """
     _written_at: float = 0.0
     """When the syncer last wrote its status, by its own clock."""
     _changed_s: float = -math.inf
@@ -108,9 +119,9 @@ class Watcher:
             self.blobs = store_at(self.invite.store)
 
     def ask(self, path: str) -> tuple[Any, str]:
-        """Get a JSON document from the syncer. On failure, returns an empty one and the reason.
+        """Get a JSON document from the syncer. Raises StoreError or RefusedHereError.
 
-        Raises StoreError.
+        Returns the document and "", or an empty document and the reason why there was no answer.
         """
         if self.invite.store and path == STATUS:
             return self._status_in_store()
@@ -122,7 +133,10 @@ class Watcher:
             return {}, str(error)  # another run's syncer may have taken over the address
 
     def _status_in_store(self) -> tuple[Status, str]:
-        """Read the status that the syncer saves in the store every few seconds, if it is recent."""
+        """Read the status that the syncer saves in the store every few seconds.
+
+        Returns the status and "" if the syncer is running, otherwise an empty status and a reason.
+        """
         assert self.blobs is not None, "a run in a store can be read"
         check_run(self.blobs, self.invite.run_id)
         past, now_s = load_history(self.blobs), time.monotonic()
@@ -131,7 +145,8 @@ class Watcher:
         self._written_at = past.at
         if past.status and min(abs(time.time() - past.at), now_s - self._changed_s) < FRESH_S:
             return past.status, ""
-        # The syncer may be running even so, with another clock or behind a store that lists late.
+        # The status looks old, but the syncer's clock may differ from ours, or the store's listings
+        # may lag. A log that is still growing shows that the syncer is running.
         is_first = self._silent_since_s < 0 and not is_at_rest(past.status)
         if is_being_written(self.blobs, ENTRY_S if is_first else 0.0) and past.status:
             self._changed_s = now_s
@@ -139,7 +154,9 @@ class Watcher:
         return {}, "its syncer hasn't written anything for a while"
 
     def _final_status(self) -> Status:
-        """The last status, if the run has ended or is suspended, and its log can be read."""
+        """The saved status of a run that has ended or is suspended. Empty for any other run, or if
+        this machine can't read the run's store.
+        """
         kept = {} if self.blobs is None else load_status(self.blobs)
         return kept if is_at_rest(kept) else {}
 
@@ -163,8 +180,9 @@ class Watcher:
 
 
 def dashboard_address(invite: Invite) -> str:
-    """The URL of the run's page. With TLS, it includes a read-only pass. A run in a store has no
-    URL, because its syncer isn't reachable from other machines.
+    """The URL of the run's dashboard. With TLS, the URL includes a read-only pass (credential).
+
+    Empty for a run in a store, because its syncer isn't reachable from other machines.
     """
     if invite.store:
         return ""
@@ -175,7 +193,7 @@ def dashboard_address(invite: Invite) -> str:
 
 
 def history_of(watcher: Watcher) -> Past:
-    """The data for the run's page. Falls back to the saved copy if the syncer doesn't answer."""
+    """The data for the dashboard. Falls back to the saved copy if the syncer doesn't answer."""
     document, why = watcher.ask(HISTORY)
     if document:
         return msgspec.convert(document, Past)
@@ -190,39 +208,45 @@ def history_of(watcher: Watcher) -> Past:
 
 
 def tell_evaluation(invite: Invite, loss: float) -> None:
-    """Show the loss of the merged model on the run's page. Does nothing if the syncer is down."""
+    """Show the merged model's held-out loss on the dashboard, unless the syncer is down."""
     _ask(invite, "POST", f"{ROOT}/{invite.run}/{EVALUATION}?loss={loss}")
 
 
 def announce_final_loss(invite: Invite, site: str) -> None:
     """Ask the syncer not to exit after the run until this site has called `tell_final_loss`."""
-    with suppress(ValueError):  # the page can do without
+    with suppress(ValueError):  # the final loss is only for display
         _ask(invite, "PUT", f"{ROOT}/{invite.run}/{FINAL_LOSS}?site={site}")
 
 
 def tell_final_loss(invite: Invite, site: str, loss: float | None) -> None:
-    """Show the final model's loss on a site's held-out data. None: the site hasn't measured it."""
+    """Show the final model's loss on a site's held-out data on the dashboard.
+
+    `loss` is None if the site hasn't measured it.
+    """
     query = f"site={site}" + ("" if loss is None else f"&loss={quote(str(loss))}")
     with suppress(ValueError):
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{FINAL_LOSS}?{query}")
 
 
 def tell_done(invite: Invite, site: str, steps: int) -> bool:
-    """Say that a site's loop has ended by itself. Returns False if that is worth saying again."""
+    """Report that a site's training loop has ended by itself, after `steps` steps.
+
+    Returns False if the syncer didn't answer, so that the caller should try again.
+    """
     try:
         path = f"{ROOT}/{invite.run}/{DONE}?site={site}&steps={steps}"
         return not _ask(invite, "POST", path, STOP_S)[1]
-    except ValueError:  # such as a guest, whose end the run doesn't wait for
+    except ValueError:  # refused, e.g. for a guest: the run doesn't wait for guests to finish
         return True
 
 
 def tell_sites(invite: Invite, listed: Listed) -> None:
-    """Say which sites are being started. That continues a suspended run."""
+    """Tell the syncer which sites are being started. This also resumes a suspended run."""
     _order(invite, SITES, "start the sites", msgspec.json.encode(listed))
 
 
 def tell_given_up(invite: Invite, site: str) -> None:
-    """Say that a site won't be started again, so that those that have finished don't wait."""
+    """Report that a site won't be restarted, so that the finished sites don't wait for it."""
     with suppress(ValueError, StoreError):  # the run stops waiting for a missing site by itself
         _ask(invite, "POST", f"{ROOT}/{invite.run}/{GIVEN_UP}?site={site}", STOP_S)
 
@@ -233,8 +257,10 @@ def ask_to_stop(invite: Invite) -> None:
 
 
 def ask_to_revoke(invite: Invite, name: str, issued_ms: int = 0) -> None:
-    """Revoke all invites for a name. `issued_ms` is when the newest known one was issued. Passing
-    it revokes that invite even if the issuer's clock was ahead of the syncer's.
+    """Revoke all invites for a name.
+
+    `issued_ms` is when the newest known invite was issued. Passing it revokes that invite even if
+    the issuer's clock was ahead of the syncer's.
     """
     _order(invite, f"{REVOKE}?name={quote(name)}&issued={issued_ms}", "revoke an invite")
 
@@ -245,9 +271,13 @@ def ask_to_retire(invite: Invite, learner: str) -> None:
 
 
 def _order(invite: Invite, path: str, action: str, body: bytes = b"") -> None:
+    """Send an operator's command. Raises UnreachableError if the syncer doesn't answer.
+
+    `action` describes the command for that error, as in "can't end the run".
+    """
     _, why = _ask(invite, "POST", f"{ROOT}/{invite.run}/{path}", STOP_S, body)
     if why:
-        if invite.store:  # raises if the store is to blame
+        if invite.store:  # if the store is the cause, these calls raise a more specific error
             blobs = store_at(invite.store)
             check_run(blobs, invite.run_id)
             is_being_written(blobs, 0.0)
@@ -266,7 +296,10 @@ def fetch_status(invite: Invite) -> Status:
 
 
 def has_syncer(invite: Invite) -> bool:
-    """Whether a syncer is running. One that is slow to answer letters still writes its log."""
+    """Whether a syncer is running.
+
+    In a store, a syncer that is slow to answer also counts, as long as it is writing its log.
+    """
     if fetch_status(invite):
         return True
     return bool(invite.store) and is_being_written(store_at(invite.store), ENTRY_S)
@@ -275,7 +308,11 @@ def has_syncer(invite: Invite) -> bool:
 def _ask(
     invite: Invite, method: str, path: str, limit_s: float = STATUS_S, sent: bytes = b""
 ) -> tuple[Any, str]:
-    """Try each address in turn. If none answers, returns an empty document and the reasons."""
+    """Send a request to each of the invite's addresses in turn, until a syncer answers.
+
+    Returns the answer's JSON document and "", or an empty document and the reasons for the
+    failures.
+    """
     endpoint, request = endpoint_of(invite), Request(method, path, sent)
     whys = []
     for address in invite.addresses or [None]:  # a run in a store has none
@@ -284,6 +321,7 @@ def _ask(
         try:
             body = _answer(endpoint, request, limit_s)
             document = json.loads(body or b"{}")
+            # A status has the key "phase", a history has "figures", and commands return no body.
             if body and not {"phase", "figures"} & {*document}:
                 raise ValueError("its response isn't from a syncer")
             return document, ""
@@ -305,6 +343,7 @@ def _ask(
 
 
 def _answer(endpoint: Endpoint, request: Request, limit_s: float) -> bytes:
+    """Send one request on a new connection, and return the body of its answer."""
     if endpoint.store:
         talk = Conversation(endpoint)
         try:

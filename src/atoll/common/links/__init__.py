@@ -1,27 +1,26 @@
-"""How learners and the syncer talk: over the network, or through a store such as a bucket.
+"""The client's side of the connection to the syncer: over the network, or through a store.
 
-There are two subclasses of `Transport` (`transport.py`), and `choice.py` picks one.
+A *store* is a bucket or a shared folder. There is one subclass of `Transport` (`transport.py`) for
+each way, and `choice.py` picks the one that the invite asks for.
 
-                          over the network       through a store
-    the `Transport`       over_network.py        over_store.py
-    requests              bulk_connection.py     conversation.py
-    control messages      control_link.py        conversation.py
-    format                common/protocol/frames.py     common/protocol/letters.py
-    the syncer's end      syncer/api/accept.py   syncer/api/mailbox.py
-    helpers               packets.py, forks.py
+                        over the network            through a store
+    the `Transport`     over_network.py             over_store.py
+    requests            bulk_connection.py          conversation.py
+    control messages    control_link.py             conversation.py
+    message format      common/protocol/frames.py   common/protocol/letters.py
+    the syncer's side   syncer/api/accept.py        syncer/api/mailbox.py
+    helpers             packets.py, forks.py, proxy.py
 
-Both use `endpoint.py` (where the syncer is, and who we are), `transfer_threads.py`, `Request` from
-`bulk_connection.py`, and the errors in this file.
+Both use `endpoint.py` (the syncer's address and our credentials), `transfer_threads.py`, `Request`
+from `bulk_connection.py`, and the errors in this file.
 
-A third transport needs:
+To add a third transport, you need:
 
-1. A `Transport` with `connect`, `control`, `upload` and `download`. The first two return a
-   `transfer_threads.Connection` and a `transport.Control`.
-2. A field in the invite that selects it, and a case in `choice.transport_for`.
-   Watchers and followers don't use that: add a case to `common/watcher.py` and
-   `learner/follower.py`.
-3. An end in the syncer that makes calls (`syncer/api/commands.py`) and links (`syncer/link.py`),
-   as the mailbox does. That keeps all checks of untrusted input in one place.
+1. A subclass of `Transport` that implements `connect`, `control`, `put`, `get` and `chain`.
+2. A field in the invite that selects it, and a case in `choice.transport_for`. `common/watcher.py`
+   and `learner/follower.py` choose for themselves, so they need a case too.
+3. A counterpart in the syncer that, like the mailbox, passes requests to `syncer/api/commands.py`
+   and control messages to `syncer/link.py`. That keeps all checks of untrusted input in one place.
 """
 
 from __future__ import annotations
@@ -75,7 +74,9 @@ class GivenUpError(LinkError):
 
 
 class BadCopyError(LinkError):
-    """Our copy isn't the run's, or the increments after it are damaged. A full copy is needed."""
+    """The local copy of a fragment differs from the run's, or the increments that would update it
+    are damaged. The caller has to download a full copy.
+    """
 
 
 def is_final(error: LinkError) -> bool:

@@ -1,12 +1,13 @@
-"""An HTTP connection for large transfers, such as fragments.
+"""A blocking HTTP client for requests to the syncer, including large uploads and downloads.
 
-It has one socket to the syncer, and one for each lane that it has used. Calls are blocking, and
-only one thread may use a connection. Bodies are sent from the caller's memory, without a copy. A
+A `BulkConnection` has one socket to the syncer itself, and one for each *lane* that it has used. A
+lane is a group of tiles (pieces of the model) that one of the syncer's merger processes handles.
+Only one thread may use a connection. Bodies are sent from the caller's memory, without a copy. A
 failure raises LinkBrokenError, and the next request reconnects. If the syncer refuses a request,
 RefusedError carries the reason.
 
-`RateLimit` caps the combined upload rate of a learner's connections. Without a cap, uploads can
-fill the queue in front of a slow link and delay heartbeats.
+`RateLimit` caps the combined upload bandwidth of a learner's connections. Without a cap, uploads
+can fill the queue in front of a slow link and delay heartbeats.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from atoll.common.protocol.addresses import Address
 from atoll.common.protocol.constants import LAYOUT_BYTES
 
 SLICE_BYTES = 1 << 20
+"""A body is sent in slices of at most this size. The rate limit is applied before each slice."""
 SEND_BYTES = 1 << 16
 """The most bytes to pass to TLS in one call, which has to finish within the socket's timeout."""
 UNSENT_BYTES = 1 << 17
@@ -38,6 +40,7 @@ kernel accepts the last byte. With a longer queue, it could expire while a slow 
 sending.
 """
 REFUSAL_BYTES = 1 << 14
+"""An answer of this size is always read, because a refusal may exceed `Request.max_bytes`."""
 _BROKEN = (OSError, http.client.HTTPException)
 
 
@@ -49,23 +52,30 @@ class Request:
     path: str
     body: memoryview | bytes = b""
     lane: int | None = None
-    """For a tile: the lane that it travels in. Other requests are for the syncer itself."""
+    """The lane of the tile that is transferred. None if the request is for the syncer itself."""
     max_bytes: int = LAYOUT_BYTES
     """The largest answer to read."""
     allocate: Callable[[int], memoryview] | None = None
-    """Returns a buffer of this many bytes. A file is read into it, and `ask` returns no bytes."""
+    """Returns a buffer of the given size. If this is set, a successful answer is read into that
+    buffer, and `ask` returns no bytes.
+    """
 
 
 class _Opened(NamedTuple):
+    """An open HTTP connection."""
+
     client: http.client.HTTPConnection
     sock: socket.socket
-    """The client's socket. The client itself may forget it before the answer is read."""
+    """The client's socket. `http.client` may drop its own reference before the answer is read."""
     place: int
     """The address, as an index into `Endpoint.addresses`."""
 
 
 class BulkConnection:
-    """Connects on a lane's first request, and reconnects on the next one after a failure."""
+    """Sends HTTP requests to the syncer and its mergers. Implements `transfer_threads.Connection`.
+
+    It connects on a lane's first request, and reconnects on the next request after a failure.
+    """
 
     def __init__(self, endpoint: Endpoint, limit: RateLimit):
         self.endpoint = endpoint
@@ -100,9 +110,10 @@ class BulkConnection:
         self.reconnect()
 
     def reconnect(self) -> None:
-        """Interrupt the current request, so that it is resent on a new connection. Another thread
-        calls this after the control connection has reconnected. The old connection may be
-        half-open, and would take `stall_s` to fail.
+        """Interrupt the current request, so that it is resent on a new connection.
+
+        Another thread calls this after the control connection has reconnected. The old connection
+        may be half-open, and would take `Endpoint.stall_s` to fail.
         """
         for opened in list(self._by_lane.values()):
             break_off(opened.sock)
@@ -155,6 +166,7 @@ class BulkConnection:
         return False
 
     def _open(self, lane: int | None) -> _Opened:
+        """Connect for a lane, trying each address in turn. Raises LinkBrokenError if all fail."""
         addresses, where = self.endpoint.addresses, self.endpoint.where
         first = where.place
         trouble = ""
@@ -178,7 +190,7 @@ class BulkConnection:
                 return self._by_lane[lane]
             self._close(lane)  # the control connection is at another address, so this is a standby
             trouble = f"{addresses[place]}: the syncer is now at {addresses[where.place]}"
-        # The syncer may still come back, unless another server has each of its addresses.
+        # Retrying is pointless only if every address has a server with the wrong certificate.
         raise LinkBrokenError(trouble, retryable=num_wrong_servers < len(addresses))
 
 
@@ -203,14 +215,14 @@ def break_off(sock: socket.socket) -> None:
 
 
 def set_tcp_option(sock: socket.socket, name: str, value: int | bytes) -> None:
-    """Set an option that we can do without: the system may not have it, or may not allow it."""
+    """Set a TCP option by name. Does nothing if the system doesn't have it, or doesn't allow it."""
     if hasattr(socket, name):
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def ask_for_bbr(sock: socket.socket) -> None:
-    """Use BBR if the kernel has it: it doesn't slow down after every lost packet."""
+    """Use BBR congestion control if the kernel has it: it tolerates lost packets."""
     set_tcp_option(sock, "TCP_CONGESTION", b"bbr")
 
 
@@ -223,6 +235,7 @@ def _send_all(sock: socket.socket, part: memoryview) -> None:
 
 
 def _read(response: http.client.HTTPResponse, request: Request) -> bytes:
+    """Read the body of a response. Raises HTTPException if it is too large or incomplete."""
     max_bytes = max(request.max_bytes, REFUSAL_BYTES)
     if (response.length or 0) > max_bytes:
         raise http.client.HTTPException(f"the answer is too large: {response.length} bytes")

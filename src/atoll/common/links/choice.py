@@ -1,4 +1,7 @@
-"""Chooses the transport that a run's invite asks for."""
+"""Chooses how a learner reaches the syncer: over the network, or through a store such as a bucket.
+
+This is a module of its own because `transport.py` can't import its subclasses.
+"""
 
 from __future__ import annotations
 

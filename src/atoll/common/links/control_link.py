@@ -1,12 +1,13 @@
-"""The control connection: a WebSocket with two threads.
+"""A learner's control connection to the syncer: a WebSocket for small JSON messages (*frames*).
 
-One thread connects and receives, and the other sends, so the driver never blocks on a stalled
-syncer. Each frame carries the learner's whole state and supersedes the earlier ones. That is why
-only the newest frame is sent, and why frames can be dropped while there is no connection.
+One thread connects and receives, and another sends, so the learner's driver (the thread that runs
+its state machine, or *core*) never blocks on a stalled syncer. Each frame carries the learner's
+whole state and supersedes the earlier frames. That is why only the newest frame is sent, and why
+frames can be dropped while there is no connection.
 
 The link reconnects only when the core asks it to. Attempts back off exponentially, with jitter so
-that learners don't all reconnect at once. If there are several addresses, they are tried
-in turn, with a longer pause after each full cycle.
+that learners don't all reconnect at once. If there are several addresses, they are tried in turn,
+with a longer pause after each full cycle.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ MUTE = (
     "it accepts connections, but then nothing arrives. Either the syncer is frozen, or large "
     f"packets are being dropped, usually by {SMALL_MTU}"
 )
+"""The reason that is reported if a connection opens, but nothing arrives on it."""
 
 _websocket_log = logging.getLogger("atoll.learner.websocket")
 _websocket_log.setLevel(logging.CRITICAL)
@@ -66,7 +68,7 @@ class ControlLink:
         self._has_frame = threading.Event()
         self._connection: ClientConnection | None = None
         self._unanswered_s = math.inf
-        """When the connection was made, as long as no frame has arrived on it."""
+        """When the current connection was made; infinite once a frame has arrived on it."""
         self._threads: list[threading.Thread] = []
 
     # ------------------------------------------------------------ called by the driver
@@ -99,6 +101,9 @@ class ControlLink:
     # ------------------------------------------------------------ the link's own threads
 
     def _receive(self) -> None:
+        """The receiving thread: whenever `connect` is called, connect and receive until the link is
+        lost.
+        """
         where, addresses = self.endpoint.where, self.endpoint.addresses
         pause_s, num_failed = 0.0, 0
         while True:
@@ -167,6 +172,9 @@ class ControlLink:
         )
 
     def _send(self) -> None:
+        """The sending thread: send the newest frame whenever there is one, until the link is
+        closed.
+        """
         is_last = False
         while not is_last:
             self._has_frame.wait()
@@ -184,12 +192,14 @@ class ControlLink:
 
 
 def _drop(connection: ClientConnection) -> None:
+    """Close a connection immediately, without the WebSocket's closing handshake."""
     break_off(connection.socket)
     with suppress(OSError):
         connection.socket.close()
 
 
 def _reason(error: Exception) -> str:
+    """Describe why a connection was lost or couldn't be made."""
     if isinstance(error, InvalidStatus):
         body = (error.response.body or b"").decode(errors="replace")[:500]
         return f"refused with {error.response.status_code} {body}".strip()

@@ -1,8 +1,12 @@
-"""A process's end of the mailbox: sends its commands and control messages as letters.
+"""Talks to the syncer through a store (a bucket or a shared folder) instead of over the network.
 
-One thread writes letters, and another polls for replies (see `common/protocol/letters.py`). Callers
-only change the state that the next letter is made from, and wake the writer. One lock, `_changed`,
-guards that state. While the process waits for nothing, neither thread touches the store.
+A process writes its commands and control messages (*frames*) into files called *letters*, and the
+syncer answers with files called *replies*. `common/protocol/letters.py` has their format, and
+`syncer/api/mailbox.py` is the syncer's side.
+
+One thread writes letters, and another polls for replies. Callers only change the state that the
+next letter is made from, and wake the writer. One lock, `_changed`, guards that state. While the
+process isn't waiting for anything, neither thread accesses the store.
 """
 
 from __future__ import annotations
@@ -51,11 +55,15 @@ GAP_S = 1.0
 REPEAT_S = 2 * ALIVE_S
 """After this long without a reply, write again: the syncer that read the letter may have died."""
 SILENT_S = 4 * ALIVE_S
-"""After this long, assume that there is no syncer."""
+"""After this long without a reply, assume that there is no syncer."""
 
 
 class Conversation:
-    """Sends commands and implements `transport.Control` for a store. Threads start on first use."""
+    """One process's exchange of letters with the syncer. Its threads start on first use.
+
+    `ask` sends a command. `connect`, `send` and `close` implement `transport.Control`, which also
+    lists what `tell` receives.
+    """
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
@@ -64,14 +72,14 @@ class Conversation:
         self._tell = tell
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Asked, Future[Answered]]] = {}
-        """The open commands, by number. Every letter repeats them."""
+        """The unanswered commands, by number. Every letter repeats them."""
         self._frame = ""
         self._heard = 0
         """The number of the last reply that was read."""
         self._wants_news = False
         """Whether `connect` has been called since the link was last down."""
         self._is_up = False
-        """Whether a syncer has replied since then."""
+        """Whether a syncer has replied since `connect` was called."""
         self._is_closing = False
         self._write_at_s = math.inf
         """When the next letter is due."""
@@ -80,7 +88,8 @@ class Conversation:
         self._store: Blobs | None = None
         self._threads: list[threading.Thread] = []
         self._crash: Exception | None = None
-        """What has ended one of the threads. No command can be answered after that."""
+        """The exception that has killed one of the threads. No command can be answered after that.
+        """
 
     def store(self) -> Blobs:
         """The store. It is opened on first use, because a bucket client starts threads that
@@ -122,14 +131,14 @@ class Conversation:
         return answer.body
 
     def connect(self) -> None:
-        """Find out whether a syncer is there. Until it replies, no frames are written."""
+        """Start the control link by writing a letter. Frames are dropped until a syncer replies."""
         with self._changed:
             if not self._wants_news:
                 self._wants_news = True
                 self._write_within(0.0)
 
     def send(self, frame: str) -> None:
-        """Send a frame. It replaces one that is still waiting."""
+        """Send a frame with the next letter. It replaces an earlier frame that is still waiting."""
         with self._changed:
             if self._is_up:
                 self._write_within(GAP_S if self._frame else 0.0)
@@ -146,6 +155,7 @@ class Conversation:
         self._fail(LinkBrokenError("this site has left"))
 
     def _write_within(self, delay_s: float) -> None:
+        """Schedule a letter for at most `delay_s` from now. The caller must hold the lock."""
         self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)
         if not self._threads:
             for task in (self._write, self._read):
@@ -156,6 +166,7 @@ class Conversation:
 
     @property
     def _is_waiting(self) -> bool:
+        """Whether the process expects a reply: it has an unanswered command or a control link."""
         return self._wants_news or bool(self._asked)
 
     def _crashed(self, error: Exception) -> None:
@@ -165,7 +176,7 @@ class Conversation:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """The syncer can't be reached: fail all open commands, and stop waiting for news."""
+        """Fail all unanswered commands with this error, and take the control link down."""
         with self._changed:
             asked, self._asked = self._asked, {}
             self._silent_since_s = math.inf
@@ -174,23 +185,25 @@ class Conversation:
             self._hang_up(str(error))
 
     def _hang_up(self, why: str) -> None:
+        """Take the control link down, and report that to `tell`."""
         if self._wants_news and not self._is_closing:
             self._wants_news, self._is_up, self._frame = False, False, ""
             self._tell(ev.LinkDown(why))
 
     def _store_failed(self, error: StoreError) -> None:
         self._fail(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
-        with self._changed:  # callers try again at once
+        with self._changed:  # pause here, because callers retry without a delay
             self._changed.wait_for(lambda: self._is_closing, GAP_S)
 
     # ------------------------------------------------------------ writing
 
     def _write(self) -> None:
+        """The writing thread: write each letter when it is due, up to the last letter."""
         is_checked = False
         for number in itertools.count(1):
             letter, name = self._next_letter(), self.place.letter(number)
             try:
-                if not is_checked:  # another run's syncer couldn't even tell us what is wrong
+                if not is_checked:  # another run's syncer couldn't sign a refusal that we accept
                     check_run(self.store(), self.endpoint.run_id)
                     is_checked = True
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
@@ -199,10 +212,11 @@ class Conversation:
             if letter.is_last:
                 return
             with self._changed:
-                if self._is_waiting:  # only from now on, since a large letter takes a while
+                if self._is_waiting:  # start the timeout only now: a large letter takes a while
                     self._silent_since_s = min(self._silent_since_s, time.monotonic())
 
     def _next_letter(self) -> Letter:
+        """Wait until a letter is due, and build it from the current state."""
         with self._changed:
             wrote_s = time.monotonic()
             while not self._is_closing:
@@ -220,6 +234,7 @@ class Conversation:
     # ------------------------------------------------------------ reading
 
     def _read(self) -> None:
+        """The reading thread: poll for the next reply, as long as the process expects one."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._is_waiting or self._is_closing)
@@ -240,7 +255,7 @@ class Conversation:
                 time.sleep(self.store().poll_s)
 
     def _take(self, reply: Reply | None) -> None:
-        """Handle a reply. None stands for an invalid one, which is skipped."""
+        """Handle the next reply. None stands for an invalid reply, which is skipped."""
         with self._changed:
             self._heard += 1
             if reply is None:

@@ -1,7 +1,8 @@
-"""Everything needed to connect to a syncer: its addresses, and our credentials.
+"""Everything that a client needs to connect to a syncer: the addresses, and our credentials.
 
-An invite may list several addresses, for the syncer and its standbys. Only one of them is active at
-a time. All of a learner's connections go to the same address: the last one that worked.
+`find_invite` reads an invite, and `endpoint_of` turns it into an `Endpoint`. An invite may list
+several addresses, for the syncer and its standbys. Only one of them is active at a time. All of a
+learner's connections go to the same address: the last address that worked.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ STALL_S = 30.0
 
 
 class Destination:
-    """The address that a learner's connections use, as an index into `Endpoint.addresses`.
+    """Tracks which address a learner's connections use, as an index into `Endpoint.addresses`.
 
     While the control connection is up, all other connections use its address, even if a transfer to
     that address has just failed. Thread-safe.
@@ -43,25 +44,26 @@ class Destination:
         self._has_control = False
 
     def control_made(self, place: int) -> None:
-        """The control connection is up at this address. Stay there until `control_lost`."""
+        """Record that the control connection is up here. The address stays until `control_lost`."""
         with self._lock:
             self.place, self._has_control = place, True
 
     def control_lost(self, place: int, num_places: int) -> None:
-        """The control connection to this address was lost, or couldn't be made."""
+        """Record that the control connection to this address was lost, or couldn't be made."""
         with self._lock:
             self._has_control = False
         self.failed(place, num_places)
 
     def bulk_made(self, place: int) -> None:
-        """A bulk connection to this address succeeded."""
+        """Record that a `BulkConnection` to this address succeeded."""
         with self._lock:
             if not self._has_control:
                 self.place = place
 
     def failed(self, place: int, num_places: int) -> None:
-        """This address failed. Try the next one first, unless there is a control connection, or
-        another thread has moved on already.
+        """Record that this address failed, so that the next address is tried first.
+
+        Nothing changes if there is a control connection, or another thread has moved on already.
         """
         with self._lock:
             if self.place == place and not self._has_control:
@@ -70,7 +72,7 @@ class Destination:
 
 @dataclass(frozen=True, kw_only=True)
 class Endpoint(Invite):
-    """An invite in use: how this process connects to the run's syncer."""
+    """An invite, plus this process's TLS context, timeouts and current choice of address."""
 
     tls: ssl.SSLContext | None
     connect_s: float = CONNECT_S
@@ -80,7 +82,7 @@ class Endpoint(Invite):
     where: Destination = field(default_factory=Destination, compare=False)
 
     def path(self, below: str, lane: int | None = None) -> str:
-        """The full URL path for `below`, which is relative to this run."""
+        """The full URL path for `below`, which is relative to this run. Tiles need a `lane`."""
         first = "" if lane is None else f"/{LANE.format(lane=lane)}"
         return f"{first}{ROOT}/{quote(self.run, safe='')}/{below}"
 
@@ -96,8 +98,9 @@ class Endpoint(Invite):
 
 
 def find_invite(place: str | Path, wait_s: float = 0.0) -> Invite:
-    """Read the invite from a file, the run's folder or its bucket. In a bucket, wait up to `wait_s`
-    for the run to start. Raises AccessError or LinkError.
+    """Read the invite from a file, the run's folder or its bucket.
+
+    In a bucket, wait up to `wait_s` for the run to start. Raises AccessError or LinkError.
     """
     address = address_of(place)
     if not is_bucket(address):
@@ -130,5 +133,5 @@ def endpoint_of(invite: Invite) -> Endpoint:
 
 @lru_cache
 def lane_context(ca_pem: str, lane: int) -> ssl.SSLContext:
-    """Like `Endpoint.tls`, for a connection that carries tiles."""
+    """The TLS context for a connection that carries a lane's tiles (`constants.LANE`)."""
     return client_context(ca_pem, LANE.format(lane=lane))

@@ -1,7 +1,10 @@
-"""The network transport: commits go to the syncer, and tiles straight to and from its mergers.
+"""The `Transport` for a syncer that is reachable over the network.
 
-All connections go to the run's one port. Those for tiles say which lane they are for, and the
-syncer hands them to the merger that has that lane (`protocol.constants.LANE`).
+Commands and control messages go to the syncer. *Tiles* (the pieces in which weights and
+pseudo-gradients are transferred) go straight to and from the syncer's merger processes.
+
+All connections go to the run's one port. A connection for tiles names its *lane*, a group of tiles,
+and the syncer hands the connection to the merger for that lane (`protocol.constants.LANE`).
 """
 
 from __future__ import annotations
@@ -21,25 +24,25 @@ from atoll.tensors.raw_bytes import byte_view, fresh_bytes
 
 
 class NetworkTransport(Transport):
-    """Talks to the syncer directly."""
+    """Talks to the syncer over HTTP and a WebSocket."""
 
     is_served = True
 
     def connect(self) -> BulkConnection:
-        """See `Transport`."""
+        """A new HTTP connection for one thread's requests."""
         return BulkConnection(self.endpoint, self.up_limit)
 
     def control(self) -> ControlLink:
-        """See `Transport`."""
+        """A new WebSocket link for control messages, not connected yet."""
         return ControlLink(self.endpoint, self.tell)
 
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
-        """See `Transport`."""
+        """Upload one tile to the merger for its lane."""
         path = self.endpoint.path(f"{place}/{tile}", lane)
         connection.ask(Request("PUT", path, memoryview(body), lane=lane))
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
-        """See `Transport`."""
+        """Download one of the run's files from the merger for `lane`. None if it doesn't exist."""
         buffer = memoryview(b"")
 
         def allocate(num_bytes: int) -> memoryview:
@@ -57,7 +60,10 @@ class NetworkTransport(Transport):
             return None
 
     def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
-        """See `Transport`. The syncer always knows its newest version."""
+        """Ask the syncer for the files of a fragment's newest version.
+
+        `at_least` isn't needed, because the syncer always knows its newest version.
+        """
         path = self.endpoint.path(f"{FRAGMENT.format(fragment=fragment)}?base={base}")
         return decoded(_ask_again(connection, Request("GET", path)), Chain)
 

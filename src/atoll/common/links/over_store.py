@@ -1,7 +1,8 @@
-"""The store transport: moves tensors as files in a store, such as a bucket.
+"""The `Transport` for a learner that shares only a store (a bucket or a folder) with the syncer.
 
-A learner writes its tiles to its own folder, and commits them with a letter. It reads new versions
-straight from the run's log and files, because the syncer saves a version before announcing it.
+To upload, a learner writes its *tiles* (the pieces of a pseudo-gradient) as files to its own
+folder, and then sends the commit request in a letter (`conversation.py`). To download, it reads the
+run's log and files directly. That works because the syncer saves a version before announcing it.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class StoreTransport(Transport):
     """Talks to the syncer through a store."""
 
     files: Blobs | None = None
-    """The run's files, for a reader that has them although learners don't use a store."""
+    """The run's files, for a reader with direct access to them although the run uses the network.
+    """
     is_served = False
 
     def __post_init__(self) -> None:
@@ -61,15 +63,15 @@ class StoreTransport(Transport):
         self._log_lock = threading.Lock()
 
     def connect(self) -> StoreConnection:
-        """See `Transport`."""
+        """A connection for one thread's requests, which are sent as letters."""
         return StoreConnection(self._talk)
 
     def control(self) -> Conversation:
-        """See `Transport`."""
+        """The conversation, which also carries the control messages."""
         return self._talk
 
     def close(self) -> None:
-        """See `Transport`."""
+        """Write the last letter, and stop the conversation's threads."""
         self._talk.close(2.0)
 
     def store(self) -> Blobs:
@@ -77,29 +79,31 @@ class StoreTransport(Transport):
         return self.files or self._talk.store()
 
     def layout(self) -> Layout:
-        """The run's layout. Raises StoreError."""
+        """How the run's model is split into fragments, according to its log. Raises StoreError."""
         with self._log_lock:
             return self._following().model.layout
 
     def _following(self) -> Following:
+        """The reader of the run's log, created on first use. The caller must hold `_log_lock`."""
         self._log = self._log or Following(self.store())
         return self._log
 
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
-        """See `Transport`."""
+        """Write one tile to this learner's upload folder."""
         self.up_limit.take(len(body))
         name = upload_name(self._talk.place.folder, self.endpoint.learner, place, tile)
         with _as_link_errors():
             self.store().create(name, body)
 
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
-        """See `Transport`."""
-        with _as_link_errors(), suppress(DiskFailed):  # after a bad sector, its spare is read
+        """Read one of the run's files from the store. None if it is missing or unreadable."""
+        # A file with a bad sector counts as missing, so that the caller restores it from parity.
+        with _as_link_errors(), suppress(DiskFailed):
             return self.store().get(name, max_bytes)
         return None
 
     def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
-        """See `Transport`. The run's log has it."""
+        """Read the run's log up to version `at_least` of a fragment, and return its files."""
         with self._log_lock, _as_link_errors():
             self._following().reach(fragment, at_least)
             chain = self._following().model.chains.get(fragment)

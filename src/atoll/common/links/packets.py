@@ -18,7 +18,7 @@ from atoll.core.troubles import LOSSY, UNSENT
 _INFO_BYTES = 220
 """The part of `struct tcp_info` (linux/tcp.h) that is read here."""
 _LEAST_INFO_BYTES = 160
-"""Before Linux 4.19, it ends without the count of packets that arrived twice."""
+"""The shortest usable `tcp_info`. Before Linux 4.19, it lacks the count of duplicate packets."""
 STUCK_S = 20.0
 """If a transfer hasn't moved for this long, its packets aren't getting through. If the whole link
 were down, the control connection would have noticed within 15 s. This has to stay below `STALL_S`
@@ -28,6 +28,7 @@ LOSSY_SHARE = 0.1
 """A link is lossy if more than this share of packets had to be retransmitted. On the internet, the
 share is usually below 1%."""
 MIN_PACKETS = 100
+"""With fewer packets than this, the share of retransmissions isn't judged."""
 RECENT_PACKETS = 5000
 """After this many packets, the weight of earlier ones is halved."""
 
@@ -38,10 +39,11 @@ class Counted(NamedTuple):
     waiting: int
     """Packets that were sent, but not acknowledged yet."""
     moved: int
-    """Bytes that were acknowledged or received in order. Acknowledgements alone mean nothing: the
-    last packet of a transfer is small, so it gets through even if all others don't."""
+    """Bytes that were acknowledged or received in order. Counting acknowledgements would mislead:
+    the last packet of a transfer is small, so it gets through even if all others don't.
+    """
     again: int
-    """How many of the `sent` packets replaced a lost one."""
+    """How many of the `sent` packets were retransmissions of a lost packet."""
     sent: int
 
 
@@ -49,29 +51,35 @@ _UNUSED = Counted(0, 0, 0, 0)
 
 
 class _Known(NamedTuple):
-    """A connection's last counters, those that are in the totals, and when it last moved."""
+    """What `Packets` remembers about one connection."""
 
     last: Counted
+    """The counters at the last poll."""
     added: Counted
+    """The counters up to which packets have been added to the totals, or left out of them."""
     since_s: float
+    """When the connection last made progress or was idle."""
 
 
 @dataclass(slots=True)
 class Packets:
-    """Tracks the counters of all bulk connections. Call `poll` every few seconds while the control
-    connection is up. If it is lost, start over with a new `Packets`.
+    """Tracks the kernel's counters for all bulk connections.
+
+    Call `poll` every few seconds while the control connection is up. If the control connection is
+    lost, start over with a new `Packets`.
     """
 
     cannot_fetch: bool = False
-    """A download got stuck. The driver clears this when one succeeds."""
+    """Whether a download got stuck. The learner's driver clears this when a download succeeds."""
     _known: dict[socket.socket, _Known] = field(default_factory=dict)
     _again: float = 0.0
     _sent: float = 0.0
 
     def poll(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
-        """Whether the link is `UNSENT` (stuck) or `LOSSY`. A key is left out if we can't tell.
+        """Whether the link is stuck (key `UNSENT`) or loses many packets (key `LOSSY`).
 
-        `connections` says for each one whether it is downloading.
+        A key is left out if we can't tell. `connections` maps each socket to whether it is
+        downloading.
         """
         before, self._known = self._known, {}  # this forgets closed connections
         is_stuck = False
@@ -82,8 +90,8 @@ class Packets:
             last, added, since_s = before.get(sock) or _Known(_UNUSED, _UNUSED, now_s)
             is_busy = found.waiting or is_fetching
             if found.moved != last.moved or not is_busy:
-                # Count packets only once the transfer has got past them. Those of a transfer that
-                # is about to get stuck would make the link look lossy.
+                # Count packets only once the transfer has got past them. Otherwise the
+                # retransmissions of a transfer that is getting stuck would look like a lossy link.
                 past = last if is_busy else found
                 self._again += past.again - added.again
                 self._sent += past.sent - added.sent

@@ -52,6 +52,7 @@ def _connect(address: Address, timeout_s: float) -> socket.socket:
 
 
 def _connect_through(proxy: str, address: Address, timeout_s: float) -> socket.socket:
+    """Open a tunnel to `address` with the proxy's CONNECT method."""
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         host, port = url.hostname, url.port or 80
@@ -76,7 +77,11 @@ def _connect_through(proxy: str, address: Address, timeout_s: float) -> socket.s
 
 
 def _status_in_answer(sock: socket.socket) -> str:
-    """Read byte by byte: what follows the answer isn't ours, and an SSH server speaks first."""
+    """Read the proxy's answer to CONNECT, and return its status, such as "200 OK".
+
+    This reads byte by byte, because the tunnel's data may follow at once: an SSH server sends
+    first.
+    """
     answer = b""
     while not answer.endswith(b"\r\n\r\n"):
         byte = sock.recv(1)
@@ -88,6 +93,7 @@ def _status_in_answer(sock: socket.socket) -> str:
 
 
 def _connect_for_ssh(host: str, port: str) -> None:
+    """Connect, and pass the socket to ssh through stdout."""
     try:
         sock = open_socket(Address(host, int(port)), SSH_CONNECT_S)
     except OSError as error:

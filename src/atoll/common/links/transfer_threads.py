@@ -1,12 +1,12 @@
-"""A few threads for one direction of a link, uploads or downloads. Each has its own connection.
+"""A thread pool for a learner's uploads or its downloads. Each thread has its own connection.
 
-A large transfer has many tiles, and several threads can work on them at once (`carry`). The
-thread that started the transfer also takes tiles, so the transfer makes progress even if all other
-threads are busy. The first error ends the transfer. `carry` returns only when no thread is still
-using the transfer's memory.
+A large transfer consists of many parts (*tiles*), and several threads can work on them at once
+(`carry`). The thread that started the transfer also takes parts, so the transfer makes progress
+even if all other threads are busy. The first error ends the transfer. `carry` returns only when no
+thread is still using the transfer's memory.
 
-If a task fails unexpectedly, `on_crash` receives the exception and must stop the driver. Otherwise
-the learner would wait for a transfer that no thread is working on.
+If a task fails unexpectedly, `on_crash` receives the exception and must stop the learner's driver.
+Otherwise the learner would wait for a transfer that no thread is working on.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from atoll.threads import OnCrash, new_thread
 
 IDLE_S = 30.0
 """A thread without a task closes its connection after this long, as the syncer does. The queue
-isn't fair: with one task at a time, some thread may never get another."""
+isn't fair: with one task at a time, some thread may never get another task.
+"""
 
 
 class Connection(Protocol):
@@ -48,11 +49,14 @@ class Connection(Protocol):
         """Interrupt the current request and refuse all later ones. Called from another thread."""
 
     def reconnect(self) -> None:
-        """Follow the control connection after it has reconnected. Called from another thread."""
+        """Drop the current socket, because the control connection has reconnected, perhaps to
+        another address. Called from another thread.
+        """
 
 
 Task = Callable[[Connection], None]
 CarryPart = Callable[[Connection, int], None]
+"""Transfers the part with the given number on the given connection."""
 
 
 class TransferThreads:
@@ -70,6 +74,7 @@ class TransferThreads:
         self.moved_s = 0.0
         """When a part was last transferred, by the monotonic clock."""
         self.meter = Meter()
+        """Measures the link's speed in this direction."""
         self._meter_lock = threading.Lock()
         self._tasks: queue.SimpleQueue[tuple[Task, Future[None]] | None] = queue.SimpleQueue()
         self._stopping = False
@@ -104,8 +109,9 @@ class TransferThreads:
                 thread.join(max(0.0, until_s - time.monotonic()))
 
     def carry(self, own: Connection, parts: Sequence[int], carry_part: CarryPart) -> None:
-        """Call `carry_part` for every part, using this thread and any idle ones. Raises the first
-        error.
+        """Call `carry_part` for every part, using this thread and any idle threads of the pool.
+
+        `own` is the calling thread's connection. Raises the first error of any thread.
         """
         waiting = deque(parts)
         errors: list[Exception] = []
@@ -131,7 +137,10 @@ class TransferThreads:
             raise errors[0]
 
     def measure(self, move: Callable[[], Body | None], *, counts: bool) -> Body | None:
-        """Call `move`, which transfers a file and returns it. If it `counts`, tell the `meter`."""
+        """Call `move`, which transfers a file and returns its content, and return that content.
+
+        If `counts` is true, the transfer's size and duration go into `meter`.
+        """
         if not counts:
             return move()
         body = None
@@ -145,7 +154,7 @@ class TransferThreads:
         return body
 
     def note_progress(self) -> None:
-        """A transfer has moved."""
+        """Record that a transfer has just made progress."""
         self.moved_s = time.monotonic()
 
     def sockets(self) -> dict[socket.socket, bool]:

@@ -1,8 +1,14 @@
-"""How tiles travel: one way to upload and one to download, over the network or through a store.
+"""Uploads pseudo-gradients and downloads new versions of the model, over any kind of link.
 
-An upload writes its tiles as named files, and then commits. The answer lists the tiles that are
-still missing, so after an interruption it commits first. A download gets the list of a version's
-files (`Chain`), and reads them by name. A subclass only says where files and requests go.
+The model is split into *fragments*, and a fragment is transferred as several files called *tiles*.
+
+* An upload writes its tiles, and then sends a *commit* request. The answer lists the tiles that are
+  still missing, so an interrupted upload resumes by committing first.
+* A download gets the list of a version's files (a `Chain`), and reads them by name. Usually these
+  are just the *increments*: the changes since the version that the reader has.
+
+`Transport` has this logic, including retries. Its subclasses in `over_network.py` and
+`over_store.py` only say where files and requests go.
 """
 
 from __future__ import annotations
@@ -34,41 +40,41 @@ from atoll.tensors.tiles import Tile
 
 T = TypeVar("T")
 NEWEST = sys.maxsize
-"""As `at_least`: look for the very newest version."""
+"""Pass this as `at_least` to get the newest version, even if it hasn't been announced yet."""
 NUM_CONNECTIONS = 6
 TRIES = 3
-"""How many attempts are made back to back. After that, the core decides when to retry."""
+"""How many attempts are made back to back. After that, the learner's core decides when to retry."""
 
 
 @dataclass(frozen=True)
 class TileUpload:
-    """An upload: a pseudo-gradient, or version 0 of a fragment if `pseudo_gradient` is None. `file`
-    gives the bytes of the tile with that number, and may encode them only then.
-    """
+    """The data of one upload: a pseudo-gradient, or a fragment's initial weights (version 0)."""
 
     layout: Layout
     fragment: int
     pseudo_gradient: PseudoGradient | None
+    """Describes the pseudo-gradient; None for initial weights."""
     file: Callable[[int], Body]
+    """Returns the bytes of the tile with the given number. It may encode the tile on demand."""
     digests: dict[int, str] = field(default_factory=dict)
-    """Those that were computed so far."""
+    """The digests of the tiles that have been encoded so far, by tile number."""
 
     @property
     def place(self) -> str:
-        """Its path in the run."""
+        """The upload's path, relative to the run."""
         if self.pseudo_gradient is None:
             return INITIAL.format(fragment=self.fragment)
         return PSEUDO_GRADIENT.format(id=self.pseudo_gradient.id, fragment=self.fragment)
 
     def body(self, tile: int) -> Body:
-        """A tile's file."""
+        """The bytes of a tile. Also records their digest for the commit."""
         body = self.file(tile)
         if tile not in self.digests:
             self.digests[tile] = tile_digest(body)
         return body
 
     def commit(self) -> bytes:
-        """The body of its commit."""
+        """The body of the commit request. Computes any digests that are still missing."""
         tiles = range(len(self.layout.tiles[self.fragment]))
         for tile in tiles:
             if tile not in self.digests:
@@ -85,7 +91,7 @@ class Control(Protocol):
     LinkUp             connected
     LinkDown           the connection was lost, or couldn't be made
     a string           a frame from the syncer
-    RefusedError       the syncer doesn't accept this pass
+    RefusedError       the syncer doesn't accept our credentials
     another exception  one of its threads has crashed
     """
 
@@ -101,12 +107,14 @@ class Control(Protocol):
 
 @dataclass(eq=False, repr=False)
 class Transport(ABC):
-    """A transport between one process and the syncer. It opens nothing until it is used.
+    """Moves tiles between one process and the syncer. It opens nothing until it is used.
 
-    `tell` is called with whatever the control link receives, and with any exception that crashes a
-    transfer thread. `upload` and `download` block. They run in the calling thread, on its
-    connection `own`, and share the work with any free threads of their direction, `up` or `down`.
-    With shared threads, a large download would leave the uplink idle.
+    `tell` is called with whatever the control link receives (see `Control`), and with any exception
+    that crashes a transfer thread.
+
+    `upload` and `download` block. They run in the calling thread, on its connection `own`, and
+    share the work with any free threads of their direction's pool, `up` or `down`. The pools are
+    separate because otherwise a large download would leave the uplink idle.
     """
 
     endpoint: Endpoint
@@ -138,7 +146,7 @@ class Transport(ABC):
 
     @abstractmethod
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
-        """Write one tile of the upload at `place`, unless it is there already."""
+        """Write one tile of the upload whose path is `place`, unless the tile is there already."""
 
     @abstractmethod
     def get(self, connection: Connection, lane: int, name: str, max_bytes: int) -> Body | None:
@@ -146,8 +154,10 @@ class Transport(ABC):
 
     @abstractmethod
     def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
-        """The files of a fragment's newest version, for a reader that has version `base` (-1:
-        none). Version `at_least` was announced.
+        """List the files of a fragment's newest version.
+
+        `base` is the version that the reader has (-1: none). `at_least` is a version that the
+        syncer has announced, so the result won't be older than that.
         """
 
     def upload(
@@ -160,7 +170,7 @@ class Transport(ABC):
         """
         # After an interruption, send nothing at first: the commit's answer says what is missing.
         to_send: Sequence[int] = () if again else range(len(upload.layout.tiles[upload.fragment]))
-        for num_retries in range(TRIES + 1):  # one more, because such a pass sends no tile
+        for num_retries in range(TRIES + 1):  # one extra, for an attempt that only commits
             try:
                 self.send_tiles(own, upload, to_send, wanted)
                 to_send = self._commit(own, upload, wanted)
@@ -216,7 +226,10 @@ class Transport(ABC):
         base: Published | None,
         at_least: int = 0,
     ) -> Published:
-        """Like `fetch`, for a reader that keeps the whole fragment."""
+        """Download a fragment's newest version, and return all of its values.
+
+        `base` is the reader's current copy, if any. Unlike `fetch`, this also applies the update.
+        """
         update = self.fetch(own, layout, fragment, base, at_least)
         if base is not None and base.version == update.version:
             return base
@@ -235,8 +248,10 @@ class Transport(ABC):
         own_files: Callable[[], Sequence[TileFile]] | None = None,
         kept: Arrivals | None = None,
     ) -> Update:
-        """Fetch the newest version. `base` is the one that we have; for `own_files` and `kept`, see
-        `Download`. Raises LinkBrokenError, RefusedError or BadCopyError.
+        """Download the files that update a fragment from `base` to its newest version.
+
+        `base` is the version that the reader has, if any. `own_files` and `kept` are `Download`'s
+        `own` and `kept`. Raises LinkBrokenError, RefusedError or BadCopyError.
         """
         tiles = layout.tiles[fragment]
 
@@ -259,7 +274,8 @@ class Transport(ABC):
                     return fetch(chain)
                 except TileDamaged:
                     before, chain = chain, self.chain(own, fragment, known, NEWEST)
-                    if chain.full.name == before.full.name:  # otherwise a snapshot replaced them
+                    # If the full copy has changed, a snapshot has replaced the files: try again.
+                    if chain.full.name == before.full.name:
                         raise
         except (CopyDiffers, TileDamaged, ValueError) as error:
             raise BadCopyError(str(error)) from error
@@ -267,7 +283,7 @@ class Transport(ABC):
     def reader(
         self, connection: Connection, layout: Layout, fragment: int, tile: int
     ) -> TileReader:
-        """Reads the files of one tile."""
+        """A reader for the files of one tile, which downloads them on `connection`."""
         tiles = layout.tiles[fragment]
 
         def get(name: str, max_bytes: int) -> Body | None:
@@ -284,7 +300,7 @@ class Transport(ABC):
 
 
 def decoded(body: bytes, kind: type[T]) -> T:
-    """Read the syncer's answer. Raises LinkBrokenError if it is something else."""
+    """Decode the syncer's JSON answer as `kind`. Raises LinkBrokenError if that fails."""
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.MsgspecError as error:
@@ -292,8 +308,9 @@ def decoded(body: bytes, kind: type[T]) -> T:
 
 
 def _shows_speed(tiles: Sequence[Tile], number: int) -> bool:
-    """Whether a tile's time says something about the link's speed. A fragment's small tiles, such
-    as a norm's weights, take a round trip on any link.
+    """Whether a tile is large enough for its transfer time to show the link's speed.
+
+    A fragment's small tiles, such as a norm's weights, take one round trip on any link.
     """
     return 2 * tiles[number].size >= max(tile.size for tile in tiles)
 
@@ -304,8 +321,10 @@ def _check(wanted: Callable[[], bool]) -> None:
 
 
 def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None = None) -> list[int]:
-    """A fragment's tiles, or some of them, taking the lanes in turn. Otherwise all connections
-    would carry tiles of one matrix, and wait for the same merger.
+    """Order a fragment's tile numbers (or only `numbers`) so that they alternate between lanes.
+
+    A lane is a group of tiles that one merger process handles. In their natural order, all
+    connections would carry tiles of one matrix, and wait for the same merger.
     """
     tiles = layout.tiles[fragment]
     if numbers is None:

@@ -1,1 +1,11 @@
-"""How people and programs see a run: its status, health and metrics, its page, and its tapes."""
+"""How people and programs observe a run.
+
+status.py        the JSON document that describes a run's current state
+health.py        sums the status up in one word, such as "healthy" or "degraded"
+held_out.py      warns if a held-out loss rises
+merged_share.py  finds sites whose training mostly doesn't get merged
+account.py       each site's share of the training, and its cost
+metrics.py       the status as Prometheus metrics
+dashboard/       the run's web dashboard, and the history that it shows
+tape/            recordings of a run, which `atoll verify` replays
+"""

@@ -1,7 +1,10 @@
-"""Whether a run is worth it: each site's share and cost, and the time of the fastest site alone.
+"""What each site has contributed to a run and what it has cost, to judge if the run was worth it.
 
-That time is an estimate: all merged work, at the speed of the site's own steps. It leaves out the
-pauses that a trainer announces, and that a larger batch may use a GPU better.
+The syncer puts an `Account` into the run's status. The terminal's summary and the dashboard show
+it, along with how long the fastest site would have taken alone.
+
+That time is an estimate: all merged work, at the speed of that site's own steps. It ignores pauses
+that a trainer announces, such as for evaluation, and that a larger batch may use a GPU better.
 """
 
 from __future__ import annotations
@@ -14,7 +17,9 @@ from msgspec.structs import replace
 
 
 class SiteAccount(msgspec.Struct, frozen=True):
-    """`work` is what has been merged, in the unit of the run's length."""
+    """One site's contribution and cost. `work` is what has been merged, in the unit of the run's
+    length, and `work_per_s` is the site's speed.
+    """
 
     work: float = 0.0
     work_per_s: float = 0.0
@@ -23,7 +28,10 @@ class SiteAccount(msgspec.Struct, frozen=True):
 
 
 class Account(msgspec.Struct, frozen=True):
-    """A run up to the time `at`, also from before its syncer has moved. Times count from 1970."""
+    """A run's work and cost up to the time `at`, including the time before any move of its syncer.
+
+    Times are in seconds since 1970.
+    """
 
     at: float = 0.0
     training_since: float | None = None
@@ -38,20 +46,23 @@ class Account(msgspec.Struct, frozen=True):
 
     @property
     def work(self) -> float:
-        """That of all sites."""
+        """The merged work of all sites together."""
         return sum(site.work for site in self.sites.values())
 
     def continued_at(self, at: float) -> Account:
-        """For a run that goes on at this time. It was down meanwhile, and has cost nothing."""
+        """This account for a run that resumes at the time `at`. Downtime isn't counted."""
         sites = {name: replace(site, price_per_hour=0.0) for name, site in self.sites.items()}
         return Account(at, at - self.took_s, self.cost, 0.0, sites)
 
     def share_of(self, name: str) -> float:
-        """A site's part of the training that is in the model."""
+        """A site's share of the merged work, from 0 to 1."""
         return self.sites.get(name, SiteAccount()).work / (self.work or 1)
 
     def comparison(self, shown_time: Callable[[float], str]) -> str:
-        """The run beside its fastest site alone; empty if there is nothing to compare."""
+        """A sentence on how long the fastest site would have taken alone, and at what cost.
+
+        Empty if there is nothing to compare. `shown_time` formats a number of seconds.
+        """
         timed = {name: site for name, site in self.sites.items() if site.work_per_s}
         if len(timed) < 2 or not self.work:
             return ""

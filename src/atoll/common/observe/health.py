@@ -1,6 +1,14 @@
-"""The health of a run in one word, with the reason: what `watch`, `up` and the page show first.
+"""Sums up a run's status in one word with a reason: what `watch`, `up` and the dashboard show
+first.
 
-Health is derived from the status about once a second. Little is remembered between checks: when the
+    starting      merging hasn't begun
+    healthy       fragments are being merged, and nothing is wrong
+    degraded      merging goes on, but something is wrong, such as a missing site or a rising loss
+    stopped       nothing is being merged
+    ending        the run is finishing
+    finished, incomplete, suspended     how the run has ended
+
+The syncer calls `Health.judge` about once a second. Little is remembered between calls: when the
 state last changed, the recent merges, and the recent losses.
 """
 
@@ -35,19 +43,22 @@ MISSED_TURNS = 4
 while another one has been merged this many times.
 """
 LEFT_BEHIND_S = 60.0
-"""Twice the time limit for a first round."""
+"""The least time without a merge before a fragment counts as stuck: twice a first round's limit."""
 RISE, MIN_RISE = 1.25, 0.5
 """Warn only if the training loss exceeds its best value by both this factor and this amount. The
 amount matters in reinforcement learning, where the loss is always close to 0."""
 NOISE_FACTOR = 3
-"""On top of that, the loss has to rise by this many times its noise. With small batches, the best
-median so far may be a fluke, and random variation would look like a rise."""
+"""In addition to `MIN_RISE`, the loss has to rise by this many times its noise. With small batches,
+the best median so far may be a fluke, and random variation would look like a rise.
+"""
 NOISE_GROWTH = 3
-"""The noise counts as at most this many times what it was at the best loss. Otherwise a loss that
-keeps growing would excuse itself, because its noise grows with it."""
+"""The noise is capped at this many times the noise at the best loss. Otherwise a loss that keeps
+growing would never cause a warning, because its noise grows with it.
+"""
 EXPLOSION = 100
-"""A loss that diverges at once never has a good median. So also warn at this many times a learner's
-first loss, or this many times 1 if that is more."""
+"""Also warn if the loss exceeds this many times a learner's first loss (taken as at least 1). A
+loss that diverges from the start never has a good median to compare with.
+"""
 LOSSES = 20
 """Compare the median of this many consecutive losses, because a single one is mostly noise."""
 
@@ -97,6 +108,7 @@ class Health:
         }
 
     def _count(self, now_s: float, status: Status) -> None:
+        """Note whether there was a new merge, and whether a merge could be expected at all."""
         merges = status["tally"]["merges"] if "tally" in status else 0
         # On a slow link, a learner may spend minutes downloading the model before its first step.
         any_training = any(map(_is_training, status.get("learners", {}).values()))
@@ -186,7 +198,7 @@ class Health:
                 late += f": {next(filter(None, whys))}"
             return STOPPED, [*trouble, *(waiting or _plain(late)), *degraded]
         risen = self._risen_loss(status)
-        # What the syncer knows about itself comes first. Of the symptoms, one is enough.
+        # Show the syncer's own trouble first, and then at most one symptom.
         symptom = _plain(self._left_behind(now_s, status)) or degraded or _plain(risen)
         found = [*trouble, *symptom]
         return (DEGRADED, found) if found else (HEALTHY, _plain(status["remark"]))
@@ -215,7 +227,8 @@ def _is_training(learner: LearnerStatus) -> bool:
 
 
 def _left_s(status: Status, tokens_per_s: float) -> float | None:
-    # With shares, a fast site's tokens don't shorten the run.
+    """The estimated time until the run ends; None if it is unknown."""
+    # If each site has a fixed share of the work, the combined throughput doesn't predict the end.
     shares_left_s = status.get("shares_left_s")
     if shares_left_s is not None:
         return shares_left_s

@@ -1,7 +1,8 @@
-"""The held-out losses that trainers report, and whether one has risen by more than noise.
+"""Warns if the held-out loss that a site's trainer reports has risen by more than noise.
 
-Atoll raises a fine-tune's rate and lengthens its merges, which a model may not bear. It can't know
-what the loss would do on one machine, so it only says what it has seen.
+For a fine-tune, Atoll scales up the learning rate and the size of its merges, which some models
+don't tolerate. Atoll can't know what the loss would do on one machine, so the warning only reports
+what was measured.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from atoll.common.observe.status import Status
 
 HELD_OUT = ("eval_loss", "val_loss", "val/loss", "valid_loss", "validation_loss")
-"""What trainers call their held-out loss. They evaluate the merged model."""
+"""The names under which trainers report their held-out loss. They evaluate the merged model."""
 JUMP = 1.25
 """If the held-out loss exceeds the best one by more than this factor, it isn't just noise."""
 ADVICE = (
@@ -23,14 +24,19 @@ def is_ruined(loss: float, best: float) -> bool:
 
 
 class HeldOutWatch:
-    """Sites may have their own held-out data, so each is only compared with itself."""
+    """Tracks each site's best held-out loss. Call `warnings` with every new status.
+
+    Sites may have different held-out data, so each site is only compared with itself.
+    """
 
     def __init__(self) -> None:
         self._best: dict[str, float] = {}
         self._risen: dict[str, str] = {}
 
     def warnings(self, status: Status) -> list[str]:
-        """At most one. Its words stay the same until that site's loss has fallen again."""
+        """A list with at most one warning. Its text stays the same until that site's loss falls
+        again.
+        """
         for name, learner in status["learners"].items():
             metrics = learner["figures"]
             for loss in [metrics[key] for key in HELD_OUT if key in metrics][:1]:

@@ -1,9 +1,11 @@
-"""How much of each site's recent training has reached the model.
+"""Finds sites whose recent training has mostly not been merged into the model.
 
-That a site's work is merged now and then says little: over a thin link, one fragment may get
-through while 98% of its training is dropped. So compare the tokens that were merged with those that
-it trained, over its last rounds. In rounds of 24, a site that took 192 steps may still have 48
-on their way. It is behind if less than half of the other 144 are in the model.
+It isn't enough that a site's work is merged now and then: over a slow link, one fragment may get
+through while 98% of the site's training is dropped. So the syncer compares the site's merged tokens
+with its trained tokens, over a window of its last rounds.
+
+An example with a sync interval of 24 steps: of a site's last 192 steps, 48 may still be in flight.
+The site is *behind* if less than half of the other 144 are in the model.
 """
 
 from __future__ import annotations
@@ -18,17 +20,22 @@ from atoll.core.states import AWAY
 from atoll.core.troubles import UNMERGED
 
 NEW_INTERVALS, UNMERGED_S = 2, 15.0
-"""Work may be on its way for so many sync intervals, or this long. That must exceed `silence_s`,
-because a learner whose link is down counts as live for that long."""
+"""Work may be in flight for this many sync intervals, or for this many seconds. The seconds must
+exceed the setting `silence_s`, because a learner whose link is down counts as live for that long.
+"""
 WINDOW_INTERVALS, WINDOW_S = 8, 60.0
 """The share is measured over this many sync intervals, or this long if that is longer."""
 LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
-"""A site is behind below the first, until it is above the second. One threshold would flap."""
+"""A site is behind once its share falls below `LOW_SHARE`, and until it reaches `ENOUGH_SHARE`.
+With a single threshold, the verdict would flap.
+"""
 MAX_SAMPLES = 100
-"""For one window of one site. The status may be asked for far more often."""
+"""The most readings to keep for one site's window. The status may be computed far more often."""
 
 
 class _Sample(NamedTuple):
+    """A site's counters at the time `at_s`. `in_model` is how many of its `tokens` were merged."""
+
     at_s: float
     step: int
     tokens: int
@@ -36,12 +43,14 @@ class _Sample(NamedTuple):
 
 
 class MergedShares:
-    """Call `behind` with every new status."""
+    """Tracks the merged share of each site's training. Call `behind` with every new status."""
 
     def __init__(self) -> None:
         self._sync_interval = 1
         self._samples: dict[tuple[str, int], deque[_Sample]] = {}
-        """By learner and incarnation. Counts start again with each life."""
+        """The readings by learner and incarnation, since a learner's counts restart when it
+        rejoins.
+        """
         self._behind: dict[str, Reason] = {}
 
     def behind(
@@ -65,16 +74,19 @@ class MergedShares:
         return self._behind
 
     def _add(self, samples: deque[_Sample], now: _Sample) -> None:
+        """Add a reading unless the last one is very recent, and drop readings before the window."""
         if not samples or self._windows_between(samples[-1], now) >= 1 / MAX_SAMPLES:
             samples.append(now)
         while len(samples) > 1 and self._windows_between(samples[1], now) >= 1:
             samples.popleft()
 
     def _windows_between(self, then: _Sample, now: _Sample) -> float:
+        """The distance between two readings, in windows: by steps or by time, whichever is less."""
         by_steps = (now.step - then.step) / (WINDOW_INTERVALS * self._sync_interval)
         return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
 
     def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
+        """Whether less than `share` of the tokens that are no longer in flight were merged."""
         num_steps, num_on_their_way = now.step - then.step, NEW_INTERVALS * self._sync_interval
         if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
             return False

@@ -1,4 +1,7 @@
-"""Prometheus metrics, derived from the status."""
+"""Converts a run's status to Prometheus metrics, which the syncer serves at `/metrics`.
+
+Nothing is counted here: each scrape builds all metrics from the current status.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ class StatusCollector(Collector):
         yield from self._learners()
 
     def _service(self) -> Iterator[Metric]:
+        """The metrics of the syncer's process: traffic, memory, refusals and health."""
         counts, memory = self._status["counts"], self._status["uploads"]
         merges, merge_s = counts["merges"], counts["merge_s"]
         text = "Seconds from the end of a round until its merge is saved"
@@ -62,6 +66,7 @@ class StatusCollector(Collector):
             yield GaugeMetricFamily("atoll_last_merge_seconds", text, health["last_merge_s"])
 
     def _run(self) -> Iterator[Metric]:
+        """The metrics of the training as a whole. There are none until a learner has joined."""
         status = self._status
         if "tally" not in status:
             return
@@ -81,7 +86,7 @@ class StatusCollector(Collector):
         yield CounterMetricFamily("atoll_repeated_items", text, status["repeated_items"])
         text = "Ranges of shared data currently leased to learners"
         yield GaugeMetricFamily("atoll_leases_held", text, status["leases_held"])
-        text = "Current pass over the shared data"
+        text = "Current epoch of the shared data"
         yield GaugeMetricFamily("atoll_data_pass", text, status["data_pass"])
         for name in ("merges", "solo", "abandoned"):
             count = status["tally"][name]
@@ -92,6 +97,7 @@ class StatusCollector(Collector):
         yield _by("fragment", "atoll_fragment_version", "Version", versions)
 
     def _learners(self) -> Iterator[Metric]:
+        """Each learner's steps, step time, and the metrics that its training loop reports."""
         step = GaugeMetricFamily("atoll_learner_step", "Steps taken", labels=["learner"])
         step_time = GaugeMetricFamily("atoll_learner_step_seconds", "Step time", labels=["learner"])
         text = "Loss, and metrics from learner.show"

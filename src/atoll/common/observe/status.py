@@ -1,9 +1,10 @@
-"""The status of a run: what `/api/status`, the page, the metrics and `atoll watch` all show.
+"""A run's status: the document behind `/api/status`, the dashboard, `/metrics` and `atoll watch`.
 
 `syncer/status.py` fills it in. It is plain JSON, so its types are typed dictionaries. Before a run
-has a model, most keys are missing, and without a syncer or a saved status, all of them.
+has a model, most keys are missing. Without a syncer or a saved status, all keys are missing.
 
-Whenever the phase changes, it is saved next to the run's log, to be read while no syncer runs.
+Whenever the run's phase changes, the status is saved next to the run's log, so that it can be read
+while no syncer runs.
 """
 
 from __future__ import annotations
@@ -27,34 +28,40 @@ UNKNOWN_SHARE = "an unknown share of the run's training"
 
 
 class HealthStatus(TypedDict, total=False):
-    """The verdict of `health.py`."""
+    """A run's health, as `health.py` judges it."""
 
     state: str
     why: str
     problems: list[str]
     """The problem behind each line of `why` (`problems.encode`). See `worded_for`."""
     for_s: float
+    """How long the run has been in this state."""
     last_merge_s: float | None
+    """Seconds since the last merge; None if this syncer hasn't merged yet."""
     progress: float
     tokens_per_s: float
     left_s: float | None
+    """The estimated time until the run ends; None if it is unknown."""
 
 
 class FragmentStatus(TypedDict):
-    """One fragment."""
+    """The status of one fragment: a part of the model that is merged by itself."""
 
     fragment: int
     version: int
     doing: str
+    """What the fragment's current round is doing, in words; empty between rounds."""
     refused: Any
 
 
 class LearnerStatus(TypedDict, total=False):
-    """One learner."""
+    """The status of one learner: the training process of a site."""
 
     incarnation: int
+    """A number that changes whenever the learner joins anew. Its counts then restart."""
     process: str
     in_place_of: str
+    """The name of the site that this learner replaces, if any."""
     state: str
     connected: bool
     step: int
@@ -63,11 +70,13 @@ class LearnerStatus(TypedDict, total=False):
     in_model: int
     step_s: float
     figures: Mapping[str, float]
-    """The loss, and whatever the loop shows."""
+    """The metrics that the training loop reports, such as `loss`, by name."""
     arrive_s: float
+    """How long its pseudo-gradients take to arrive."""
     fetch_s: float
+    """How long it takes to download a new version of a fragment."""
     up_mbit_s: float
-    """The speed of its link while bytes move; 0 until measured."""
+    """Its upload speed during transfers; 0 until measured."""
     down_mbit_s: float
     bytes_in: int
     bytes_out: int
@@ -76,16 +85,16 @@ class LearnerStatus(TypedDict, total=False):
 
 
 class Status(CoreStatus, total=False):
-    """A whole run."""
+    """The status of a whole run: the keys from the syncer's core, plus those of its service."""
 
     version: str
     health: HealthStatus
     learners: dict[str, LearnerStatus]
     fragments: list[FragmentStatus]
     trouble: str
-    """Why the syncer can't write."""
+    """Why the syncer can't save anything, such as a full disk; empty if it can."""
     warnings: list[str]
-    """What is wrong with the syncer's machine, but doesn't harm the model."""
+    """Problems that don't stop the run, such as with the syncer's machine."""
     degraded: str
     degraded_problems: list[str]
     """The problem behind each line of `degraded` (`problems.encode`)."""
@@ -102,11 +111,11 @@ class Status(CoreStatus, total=False):
     merging_why: str
     merges_as_new: bool
     training: str
-    """With which the run has begun: a code from `core/scaling.py`."""
+    """The kind of training with which the run began: a code from `core/scaling.py`."""
     entry: int
     notes: list[str]
     events: list[tuple[float, str, str, str]]
-    """The page's latest events: when, their kind, who, and what."""
+    """The dashboard's latest events, each as time, kind, learner and text."""
     now_s: float
     times: dict[str, float]
     """When each phase began."""
@@ -114,9 +123,10 @@ class Status(CoreStatus, total=False):
     cost: float
     price_per_hour: float
     account: dict[str, Any]
-    """An `Account`."""
+    """Each site's work and cost: an `Account` (`account.py`) as plain JSON."""
     has_earlier_run: bool
-    """Whether the run goes on from a copy of the model, so that some counts only begin there."""
+    """Whether the run was resumed from a copy of the model, so that some counts only begin there.
+    """
 
 
 def worded_for(status: Status, audience: Audience) -> Status:
@@ -142,7 +152,7 @@ def outcome_in(status: Status) -> Outcome | None:
     """How the run has ended; None if it hasn't."""
     if "outcome" in status or status.get("phase") != ENDED:
         return status.get("outcome")
-    # Atoll 0.6 had no verdict, and only its counts can be trusted.
+    # A status from Atoll 0.6 has no outcome, so derive it from the merged work.
     merged, length = status.get("merged_steps", 0), status.get("budget_steps", 0)
     if not length:
         merged, length = status.get("merged", 0), status.get("budget", 0)
@@ -150,7 +160,7 @@ def outcome_in(status: Status) -> Outcome | None:
 
 
 def training_in_model(status: Status) -> str:
-    """How much of the training is in the run's model, as in "This model has ..."."""
+    """Describe how much of the training is in the model, to complete "This model has ..."."""
     if "share_in_model" not in status:
         return UNKNOWN_SHARE
     steps = f"{status['merged_steps']:,}"

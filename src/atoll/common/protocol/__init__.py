@@ -1,17 +1,19 @@
-"""What learners and the syncer may say to each other, and who may say it.
+"""The formats of the messages between learners and the syncer, and who may send them.
 
     constants.py    the protocol's version, paths, headers and sizes
-    frames.py       control messages as JSON, within the `limits.py` of their fields
+    frames.py       control messages as JSON
+    limits.py       the allowed size or range of each field in a control message
     letters.py      the same messages as signed files, for learners that only share a bucket
     model_files.py  a model's configuration and tokenizer
     records.py      the cores' events, effects and states as bytes, for tapes and snapshots
-    passes.py       who may do what in a run
-    invite.py       a pass, with the address of the syncer and its certificate (`tls.py`)
+    passes.py       access credentials, which say who may do what in a run
+    invite.py       a pass, with the syncer's address (`addresses.py`) and certificate (`tls.py`)
+    private.py      reads and writes files that contain secrets
     site.py         what a training process and `atoll run` tell each other
 
 `atoll.common.links` carries the messages. This package checks their types, sizes and ranges, and
-the cores decide whether they make sense. Decoding only creates instances of the classes that are
-listed here. The run's secret is never printed, logged or sent.
+the cores (`atoll.core`) decide whether they make sense. Decoding only creates instances of the
+classes that are listed here. The run's secret is never printed, logged or sent.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Addresses in the form `host:port`, and which of them only this machine can reach.
+"""Parses network addresses of the form `host:port`, and recognizes loopback addresses.
 
-Host names are never looked up.
+A syncer without TLS may only listen on a loopback address, which no other machine can reach. Host
+names are never resolved, so `localhost` is the only name that counts as loopback.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def is_loopback(host: str) -> bool:
 
 
 def refuse_plain_listener(host: str) -> None:
-    """Raise AccessError if others can reach this host. A syncer without TLS can't listen there."""
+    """Raise AccessError unless a syncer may listen on this host without TLS (loopback only)."""
     if not is_loopback(host):
         raise AccessError(
             f"won't listen on {host} without TLS: prepare the run with `atoll init "

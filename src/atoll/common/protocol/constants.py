@@ -1,7 +1,11 @@
-"""The protocol: its version, paths, headers and sizes, and the file format version.
+"""The constants that learners and the syncer must agree on: versions, HTTP paths and size limits.
 
-A learner and its syncer must use the same protocol version, and files must have the current format.
-A mismatch is refused with an error that names both versions.
+A learner and its syncer must use the same `PROTOCOL`, and a run's files must have a `FORMAT` that
+this version reads. A mismatch is refused with an error that names both versions.
+docs/contributing/protocol.md describes each request.
+
+The model is split into *fragments*, which are merged one at a time. A fragment is transferred in
+*tiles* of a few million values each. The syncer's *merger* processes do the arithmetic.
 """
 
 from __future__ import annotations
@@ -22,14 +26,14 @@ EXPORTED_BY = {13: "0.6", 14: "0.6"}
 """For each earlier format, the newest version of Atoll that can export all of its runs."""
 
 PROTOCOL_HEADER = "Atoll-Protocol"
-"""In every request: the client's protocol version."""
+"""The header with the client's protocol version. Every request has it."""
 LEARNER_HEADER = "Atoll-Learner"
-"""The learner's name, so that its traffic can be counted."""
+"""The header with the learner's name, so that the syncer can count each learner's traffic."""
 
 STATUS = "/api/status"
 HISTORY = "/api/history"
 ROOT = f"/atoll/v{PROTOCOL}"
-"""The paths below are relative to `{ROOT}/{run}`."""
+"""The prefix of a run's paths: the paths below are relative to `{ROOT}/{run}`."""
 CONTROL = "control"
 SETTINGS = "settings"
 LAYOUT = "layout"
@@ -43,61 +47,69 @@ FINAL_LOSS = "final-loss"
 DONE = "done"
 GIVEN_UP = "given-up"
 FRAGMENT = "fragments/{fragment}"
-"""Which files make up a fragment's newest version. `?base=` is the version that the reader has."""
+"""Lists the files of a fragment's newest version. `?base=` is the version that the reader has."""
 PSEUDO_GRADIENT = "pseudo-gradients/{id}/{fragment}"
+"""The upload of a pseudo-gradient: the change that a learner's training made to one fragment."""
 INITIAL = "initial/{fragment}"
+"""The upload of a fragment's initial weights (version 0)."""
 COMMIT = "commit"
-"""Under a pseudo-gradient or an initial fragment: says that all its tiles were sent."""
+"""Appended to `PSEUDO_GRADIENT` or `INITIAL`, to tell the syncer that all tiles were sent."""
 LANE = "atoll-tiles-{lane}"
-"""Tiles travel on connections of their own, which the syncer hands to a merger unread. This word
-marks them: with TLS as the protocol that the client offers (ALPN), and in every path. Below it, PUT
-`pseudo-gradients/{id}/{fragment}/5` or `initial/{fragment}/5` uploads tile 5, and GET
-with the name of a file in the run's store downloads it.
+"""Labels a connection that carries tiles. A *lane* is a group of tiles that one merger handles.
+
+The syncer hands such a connection to that merger without reading it. The label is the first part of
+every path, and with TLS it is also a protocol that the client offers (ALPN). Below the run's path,
+PUT `pseudo-gradients/{id}/{fragment}/5` or `initial/{fragment}/5` uploads tile 5, and GET with the
+name of a file in the run's store downloads that file.
 """
 UPLOADS = "up"
 """In a bucket, learners write their tiles below this folder (`upload_name`)."""
 
 LAYOUT_BYTES = 64 << 20
-"""The size limit for a layout."""
+"""The size limit for a layout, which describes how the model is split into fragments."""
 LEARNER_FRAME_BYTES = 1 << 20
 """The largest control frame from a learner."""
 SYNCER_FRAME_BYTES = 16 << 20
-"""The largest one from the syncer. Real ones are far smaller."""
+"""The largest control frame from the syncer. Real frames are far smaller."""
 KEPT_INCREMENTS = 8
 """The syncer keeps this many recent changes of each fragment, so that learners can catch up
 and mergers can rebuild their state.
 """
 
 LONGEST_SHOWN = 20
+"""An error message quotes at most this many characters of the other side's protocol header."""
 
 
 def is_order(path: str) -> bool:
-    """Whether this is the path of an order: a command that only operators may give."""
+    """Whether this is the path of an *order*: a command, such as `stop`, that only operators may
+    give.
+    """
     return path.partition("?")[0].rpartition("/")[2] in (STOP, RETIRE, REVOKE, SITES)
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """The body of a commit: each tile's digest, and the fields of the pseudo-gradient, if it is
-    one.
-    """
+    """The body of a commit request, which ends an upload."""
 
     tiles: tuple[str, ...]
+    """The digest of each tile."""
     pseudo_gradient: msgspec.Raw = msgspec.Raw(b"null")
+    """The `PseudoGradient` as JSON; null if the upload has initial weights."""
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """The answer to a commit. It is empty if the upload is complete. After an interruption, a
-    learner commits first, to learn what is `missing`.
-    """
+    """The answer to a commit. If both fields have their defaults, the upload is complete."""
 
     missing: tuple[int, ...] = ()
+    """The tiles to send again. After an interruption, a learner commits first to get this list."""
     is_reading: bool = False
-    """The mergers are still reading the tiles from the bucket: commit again."""
+    """Whether the mergers are still reading the tiles from the bucket. If so, commit again."""
 
 
 def upload_name(folder: str, learner: str, place: str, tile: int) -> str:
-    """The file of an uploaded tile in a bucket. `folder` is that of the learner's invite
-    (`letters.folder_of`), and `place` is `PSEUDO_GRADIENT` or `INITIAL`.
+    """The file name of an uploaded tile in a bucket.
+
+    `folder` belongs to the learner's invite (`letters.folder_of`), and `place` is the upload's
+    path: `PSEUDO_GRADIENT` or `INITIAL`, filled in.
     """
     return f"{UPLOADS}/{folder}/{learner}.{place.replace('/', '-')}.{tile:04d}"
 
@@ -119,7 +131,7 @@ def other_format(file_format: int) -> str:
 
 
 def written_by_other(file_format: int) -> str:
-    """Says that a file has another format than this version writes."""
+    """The part of an error message that names a file's format and the current format."""
     formats = f"format {file_format}; this version uses {FORMAT}"
     return f"was written by another version of Atoll ({formats})"
 

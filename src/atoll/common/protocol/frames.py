@@ -1,8 +1,9 @@
-"""Control frames: messages as JSON objects.
+"""Encodes and decodes control frames: the JSON messages between a learner and the syncer.
 
-Each side sends only one kind of message, so frames have no type tag. `decode` is safe for untrusted
-input: it either returns a message whose fields are all within their limits, or raises `WireError`.
-Whether the message makes sense, and whether its sender may send it, is checked later.
+A learner only sends `Standing` (its current state), and the syncer only sends `News`, so frames
+have no type tag. `decode` is safe for untrusted input: it either returns a message whose fields are
+all within their limits (`limits.py`), or raises `WireError`. Whether the message makes sense, and
+whether its sender may send it, is checked later.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from atoll.common.protocol.limits import CLIPPED, LONGEST_PROBLEM, check_limits
 from atoll.core.messages import News, Standing
 
 _SHOWN = 200
+"""A WireError quotes at most this many characters of the decoder's error."""
 
 M = TypeVar("M", Standing, News)
 
@@ -30,7 +32,7 @@ _decoders: dict[type, msgspec.json.Decoder[Any]] = {
 
 
 def encode(message: Standing | News) -> str:
-    """Encode a message as a text frame."""
+    """Encode a message as a text frame, truncating human-readable fields that are too long."""
     if isinstance(message, Standing):
         times = (message.step_s, message.step_age_s, message.fetch_s)
         if not all(map(math.isfinite, times)):  # JSON would encode them as null

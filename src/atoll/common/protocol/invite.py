@@ -1,6 +1,7 @@
 """The invite: a file with everything that a learner needs to join a run.
 
-It is a JSON file containing the run's name, its address, the syncer's certificate, and a pass. The
+It is a JSON file containing the run's name, its address, the syncer's TLS certificate, and a
+*pass*: the credential that says what its holder may do (`passes.py`). The pass is secret, so the
 file is refused unless only its owner can read it (mode 0600).
 """
 
@@ -27,8 +28,9 @@ INVITE = "run.invite"
 class Invite:
     """How to reach a run: through a `store`, or at the addresses of its syncer and its standbys.
 
-    `run_id` distinguishes runs with the same name. If `ca_pem` is empty, the connection has no TLS,
-    so all addresses have to be on this machine.
+    `store` is the address of a bucket or a shared folder; empty for a run over the network.
+    `run_id` distinguishes runs with the same name. `ca_pem` is the syncer's certificate. If it is
+    empty, the connection has no TLS, so all addresses have to be on this machine.
     """
 
     run: str
@@ -56,11 +58,11 @@ class Invite:
         return bool(self.ca_pem)
 
     def watch_only(self) -> Invite:
-        """The same invite, but with a pass that only allows watching."""
+        """A copy of this invite whose pass only allows watching."""
         return replace(self, pass_=self.pass_.watch_only())
 
     def with_pass(self, secret: Secret, name: str, role: Role, *limits: int) -> Invite:
-        """The same invite with a new pass. `limits` are `ends`, `tokens` and `learners`."""
+        """A copy of this invite with a new pass. `limits`: `ends`, `tokens` and `learners`."""
         return replace(self, pass_=issue(secret, name, role, *limits))
 
 
@@ -72,6 +74,8 @@ def invite_to(
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"pass_": "pass"}):
+    """The JSON structure of an invite file."""
+
     run: str
     run_id: str
     pass_: str
@@ -123,6 +127,7 @@ def read_secret(path: Path) -> Secret:
 
 
 def _decoded(raw: bytes, path: Path) -> _File:
+    """Decode an invite file, after checking that this version can read its format."""
     with suppress(msgspec.DecodeError):
         refused = other_format(_formatted.decode(raw).format)
         if refused:
@@ -131,4 +136,4 @@ def _decoded(raw: bytes, path: Path) -> _File:
     invite = path.with_name(INVITE)
     has_invite = invite != path and invite.exists()
     fix = f"use {invite}" if has_invite else f"copy {INVITE} again from the run's folder"
-    raise AccessError(f"{path} isn't an invite: {fix}")  # unchained: the cause contains the pass
+    raise AccessError(f"{path} isn't an invite: {fix}")  # no `from`: the cause may quote the pass

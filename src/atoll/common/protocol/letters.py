@@ -1,23 +1,28 @@
-"""Letters: how learners and the syncer talk when they share only a store, such as a bucket.
+"""The file format with which learners and the syncer talk if they share only a store, such as a
+bucket.
+
+A client process writes *letters*, and the syncer writes *replies* (`common/links/conversation.py`
+and `syncer/api/mailbox.py`):
 
     in/gpu-.any/gpu-3.5f3c91.00000017     letter 17 of a process of the learner gpu-3
     to/gpu-.any/gpu-3.5f3c91.00000042     reply 42 to that process
 
 `5f3c91` is a random token that identifies the process. The folder is named after the invite, here
-`gpu-*`, and operators have one of their own. So a guest's bucket key needs just one folder for its
-letters, and whatever it puts there concerns nobody else.
+`gpu-*`, and operators have a separate folder. So the bucket credentials of a guest (an untrusted
+site) need access to just one folder for its letters, and its files there affect nobody else.
 
-A letter holds the process's newest control message and all its open commands. Only the newest
+A letter holds the process's newest control message and all its unanswered commands. Only the newest
 letter matters, and a syncer that takes over needs nothing from its predecessor. A reply holds the
 syncer's newest control message and the answers that are ready. Replies are numbered without gaps,
 so a learner finds the next one without a listing, which costs twelve times as much as a read.
 
-Both sides sign with the learner's pass: a file holds the pass's claim, a signature and the content.
-This means that write access to the store isn't enough to impersonate another learner.
+Both sides sign with the learner's pass (its credential, see `passes.py`): a file holds the pass's
+public part, a signature and the content. This means that write access to the store isn't enough to
+impersonate another learner.
 
-**An order runs once.** Repeating a learner's command does no harm, but a repeated `stop` or
-`revoke` would. Each reply has a random `ticket`, which the syncer only keeps in memory, and an
-order has to name it. A copy of an old letter names a ticket that no syncer knows any more.
+**An order runs once.** Repeating a learner's command does no harm, but repeating an *order* such as
+`stop` or `revoke` would. Each reply has a random `ticket`, which the syncer only keeps in memory,
+and an order has to include it. A replayed copy of an old letter has a ticket that no syncer knows.
 """
 
 from __future__ import annotations
@@ -33,15 +38,17 @@ from atoll.common.protocol.passes import ANYBODY, Pass, Role
 
 IN, TO = "in", "to"
 OPERATORS, WILDCARD = ".operators", ".any"
-"""In the names of folders. An invite's name has no dots, so no other invite gets these."""
+"""The operators' folder, and the replacement for `*` in a folder's name. An invite's name has no
+dots, so these can't collide with another invite's folder.
+"""
 LONGEST_BYTES = 32 << 20
-"""The maximum size of a letter. Only those with a layout or a tokenizer are large."""
+"""The maximum size of a letter. Only letters with a layout or a tokenizer are large."""
 MAX_OPEN = 16
-"""The limit on open commands per process. A learner has at most one per transfer thread."""
+"""The limit on unanswered commands in a letter. A learner has at most one per transfer thread."""
 ALIVE_S = 5.0
 """A process that waits for something gets a reply at least this often, even an empty one."""
 OLD_TICKET = "old_ticket"
-"""The code of the refusal of an order whose ticket the syncer doesn't know."""
+"""The error code with which the syncer refuses an order whose ticket it doesn't know."""
 
 _NAME = re.compile(r"[a-z]+/([^/]+)/([A-Za-z0-9_-]{0,64})\.([0-9a-f]{1,32})\.([0-9]{8,12})")
 _Letter = TypeVar("_Letter", bound=msgspec.Struct)
@@ -55,16 +62,19 @@ class Asked(msgspec.Struct, frozen=True):
     path: Annotated[str, msgspec.Meta(max_length=1024)]
     body: bytes = b""
     ticket: str = ""
-    """For an order. Until the sender has learned the ticket, this is empty and the order waits."""
+    """The syncer's ticket, which only orders need. While it is empty, the order isn't executed."""
 
 
 class Letter(msgspec.Struct, frozen=True):
-    """From a process, which has read all replies up to number `heard`."""
+    """A file from a client process to the syncer."""
 
     heard: Annotated[int, msgspec.Meta(ge=0, lt=10**11)] = 0
+    """The process has read all replies up to this number."""
     frame: str = ""
+    """The newest control message (`frames.py`); empty if there is none."""
     asked: Annotated[tuple[Asked, ...], msgspec.Meta(max_length=MAX_OPEN)] = ()
     is_last: bool = False
+    """Whether the process is disconnecting."""
     protocol: int = PROTOCOL
 
 
@@ -77,7 +87,11 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """From the syncer. If it didn't take the letter's control message, `refused` says why."""
+    """A file from the syncer to a client process.
+
+    `frame` is the newest control message. If the syncer has rejected the letter's control message,
+    `refused` says why.
+    """
 
     ticket: str
     frame: str = ""
@@ -86,7 +100,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Postbox(NamedTuple):
-    """The names of one process's files. `learner` is empty for clients such as `atoll watch`."""
+    """Names one process's letters and replies. `learner` is empty for `atoll watch` and such."""
 
     folder: str
     learner: str
@@ -102,12 +116,12 @@ class Postbox(NamedTuple):
 
 
 def folder_of(pass_: Pass) -> str:
-    """The only folder in which letters with this pass count."""
+    """The only folder in which the syncer accepts letters that are signed with this pass."""
     return OPERATORS if pass_.allows(Role.OPERATOR) else pass_.name.replace(ANYBODY, WILDCARD)
 
 
 def postbox_in(name: str) -> tuple[Postbox, int] | None:
-    """Whose letter or reply this is, and its number. None if it is neither."""
+    """Parse the file name of a letter or reply into postbox and number. None for other names."""
     found = _NAME.fullmatch(name)
     if found is None:
         return None
@@ -122,7 +136,7 @@ def seal(pass_: Pass, name: str, letter: msgspec.Struct) -> bytes:
 
 
 def claim_in(body: bytes) -> str:
-    """Which pass a letter claims to be signed with. `open_letter` verifies that."""
+    """The `Pass.claim` that a letter says it is signed with. `open_letter` verifies that."""
     return body[:200].partition(b"\n")[0].decode("ascii", "replace")
 
 

@@ -1,6 +1,9 @@
-"""Limits on message fields, by field name.
+"""The allowed size or range of every field in a control message, by field name.
 
-They bound sizes and rule out impossible values. Every field needs a limit: without one, decoding
+`frames.decode` calls `check_limits` on each message that it receives, so the cores never see an
+oversized text or an impossible number, even from a hostile sender.
+
+If you add a field to a message, add its name to `_COUNTS` or `_LIMITS`. Without a limit, decoding
 the message fails with a KeyError, so any test that sends it fails.
 """
 
@@ -20,10 +23,12 @@ LONGEST_TEXT, LONGEST_REMARK = 2000, 400
 LONGEST_PROBLEM = 4000
 """An encoded problem can't be truncated, so the sender leaves out a longer one."""
 MAX_ITEMS = 1 << 16
+"""The most items in any tuple of a message."""
 MAX_METRICS = 32
 """How many metrics (values such as the loss) a training loop may report."""
 
 Limit = Callable[[Any], object]
+"""A check of one value. It returns something truthy if the value is allowed."""
 
 
 def _from(least: float, most: float) -> Limit:
@@ -56,6 +61,7 @@ _COUNTS = (
     "settled skipped tokens_before rows first_rows sample stream_row added_at num_sites "
     "rounds steps_before signs_of_life position drawn period"
 )
+"""The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {
     **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
     "merged_in": _from(-1, LARGEST),
@@ -84,8 +90,9 @@ CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}
 
 
 def check_limits(message: Any) -> None:
-    """Raise ValueError if any field, including a nested one, exceeds its limit. The decoder has
-    already checked the types.
+    """Raise ValueError if any field, including a nested one, exceeds its limit.
+
+    The decoder has already checked the types.
     """
     for name in message.__match_args__:  # the fields of a dataclass or a named tuple
         value = getattr(message, name)

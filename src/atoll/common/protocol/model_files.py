@@ -1,12 +1,16 @@
 """The files that a model needs in addition to its weights, such as configuration and tokenizer.
 
-A learner with a model from one of Hugging Face's libraries uploads them once. The
-syncer stores them with the run, and `atoll export` writes them next to the weights. For any other
-model, there are only the dtypes of its tensors.
+A learner with a model from one of Hugging Face's libraries uploads these files once. The syncer
+stores them with the run, and `atoll export` writes them next to the weights. For any other model,
+only the dtypes of its tensors are uploaded.
 
-Whoever loads an export must be safe from the learner that sent the files. A configuration can name
-code that transformers would download and run (`auto_map`), so such entries are removed here. A
-tokenizer takes almost any text for a path, so its settings may have text under known keys only.
+A malicious learner must not be able to attack whoever loads the export, so `model_files_in`
+sanitizes the files:
+
+* A configuration can name code that transformers would download and run (`auto_map`). Such entries
+  are removed.
+* A tokenizer's constructor may treat almost any string as a path to open. Its settings may
+  therefore contain strings only under known keys.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ Dtype = Literal["float32", "bfloat16", "float16"]
 MODEL_FILES_BYTES = 64 << 20
 MAX_FILES = 32
 ANY = "AutoModel"
+"""The class that loads a model whose configuration names no architecture."""
 CODE = (
     "auto_map",
     "auto_mapping",
@@ -40,6 +45,7 @@ CODE = (
 PATHS = ("_file", "_files", "_path", "_dir")
 """Suffixes of keys that name a file on the machine that loads the model."""
 BASE = "base_model_name_or_path"
+"""The key in adapter_config.json that names the base model. It may only hold a Hub name."""
 ARGUMENTS = ("tokenizer_config.json", "special_tokens_map.json", "sentence_bert_config.json")
 """Files whose entries are passed to a constructor, which may open them."""
 _KNOWN_TEXT = re.compile(
@@ -49,13 +55,13 @@ _KNOWN_TEXT = re.compile(
     r"|token_type_ids_pattern|truncation_strategy|(sub)?word_tokenizer_type|wordpieces_prefix"
     r"|transformer_task|modality_config|module_output_name|processing_kwargs|query_expansion"
 )
-"""The keys in ARGUMENTS that may have text. Any key may have numbers."""
+"""The keys in the `ARGUMENTS` files whose values may contain strings. Any key may have numbers."""
 is_hub_name = re.compile(r"(\w[\w.-]{0,95}/)?\w[\w.-]{0,95}", re.ASCII).fullmatch
 is_sentence_layer = re.compile(
     r"sentence_transformers(\.\w+)+\.(Transformer|Pooling|Normalize|Dense|LayerNorm|Dropout"
     r"|WeightedLayerPooling|SpladePooling|SparseAutoEncoder|LogitScore|MultiVectorMask)"
 ).fullmatch
-"""The classes that modules.json may name: sentence-transformers imports them."""
+"""Matches the classes that modules.json may name. sentence-transformers imports these classes."""
 _FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}")
 _NAME = re.compile(rf"({_FOLDER.pattern}/)?[A-Za-z0-9][A-Za-z0-9_-]{{0,63}}\.(json|txt|jinja)\Z")
 
@@ -87,13 +93,13 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def diffusers_class(self) -> str:
-        """The class of diffusers that loads the model; empty if it isn't theirs."""
+        """The diffusers class that loads the model; empty if it isn't a diffusers model."""
         name = _read(self.texts.get("config.json", ""), _Config).diffusers_class
         return name if name.isidentifier() else ""
 
     @property
     def sentence_class(self) -> str:
-        """The class of sentence-transformers that loads the model; empty if it isn't theirs."""
+        """The sentence-transformers class that loads the model; empty for other models."""
         if "modules.json" not in self.texts:
             return ""
         name = _read(self.texts.get("config_sentence_transformers.json", ""), _Config).model_type
@@ -101,10 +107,11 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def conventions(self) -> dict[str, str]:
-        """What the model's numbers mean, such as the label of output 0.
+        """What the model's indices and scales mean, such as `{"label 0": "negative"}`.
 
-        Two sites may have tensors with the same shapes and still disagree on these. Then each
-        undoes what the other one has learned, and no metric shows why.
+        This covers the vocabulary, added tokens, labels and `lora_alpha`. Two sites may have
+        tensors with the same shapes and still disagree on these. Then each site undoes what the
+        other has learned, and no metric shows why.
         """
         tokenizer = _read(self.texts.get("tokenizer.json", ""), _Tokenizer)
         labels = _read(self.texts.get("config.json", ""), _Config).id2label or {}
@@ -138,9 +145,10 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _without_code(path: str, text: str) -> str:
-    """The text without the entries that name code or paths.
+    """A file's text without the entries that name code or paths. Raises WireError if it is invalid.
 
-    Searching the text for them isn't enough, because JSON can escape any letter of a key.
+    The JSON has to be parsed: searching the text isn't enough, because JSON can escape any letter
+    of a key.
     """
     name = path.rpartition("/")[2].lower()  # some file systems ignore case
     if not name.endswith(".json"):
@@ -169,10 +177,12 @@ def _without_code(path: str, text: str) -> str:
 
 
 def _is_folder(name: str) -> bool:
+    """Whether this is empty, or a sentence-transformers subfolder such as `1_Pooling`."""
     return not name or _FOLDER.fullmatch(name) is not None
 
 
 def _cleaned(plain: Any) -> Any:
+    """A copy of a JSON value without the keys in `CODE` or ending in `PATHS`, at any depth."""
     if isinstance(plain, dict):
         return {
             key: _cleaned(value)
@@ -181,6 +191,9 @@ def _cleaned(plain: Any) -> Any:
             if type(value) is int or not (key in CODE or key.endswith(PATHS))
         }
     return [_cleaned(item) for item in plain] if isinstance(plain, list) else plain
+
+
+# The parts of the libraries' JSON files that this module reads.
 
 
 class _Config(msgspec.Struct):
@@ -223,7 +236,10 @@ def _read(text: str, kind: type[T]) -> T:
 
 
 def model_files_in(body: bytes) -> ModelFiles:
-    """Decode the files. Raises WireError unless each is a text file with a simple name."""
+    """Decode and sanitize a learner's upload of model files.
+
+    Raises WireError unless each file is a text file with a simple name.
+    """
     try:
         files = msgspec.json.decode(body, type=ModelFiles)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:

@@ -1,12 +1,12 @@
-"""Passes: what their holders may do in a run, and under which names.
+"""Passes: the access credentials in invites. A pass says what its holder may do, under which names.
 
     gpu-*.learner.1797870000000.0.4096.8.5b1f…   name, role, issued, ends, tokens, learners, seal
 
-The seal is an HMAC of everything before it, with the run's secret as the key. Only the syncer's
-machine can therefore issue passes, and it can check them without keeping a list.
+The *seal* is an HMAC of everything before it (the *claim*), with the run's secret as the key. Only
+the syncer's machine can therefore issue passes, and it can check them without keeping a list.
 
-The holder of a pass can turn it into one that only allows watching (`watch_only`). The new seal is
-an HMAC with the old seal as the key. The URL of the run's page contains such a pass.
+The holder of a pass can derive a pass that only allows watching (`watch_only`). The new seal is an
+HMAC with the old seal as the key. The dashboard's URL contains such a pass.
 
 A `repr` never shows a secret or a seal. Seals are compared in constant time.
 """
@@ -28,6 +28,7 @@ MASK = "********"
 ANYBODY = "*"
 _LABEL = "atoll pass 1: "
 _LOOKS = "looks"
+"""The word that is added to the text of a watch-only pass."""
 _SCHEME = "Bearer "
 _SECRET = re.compile(r"^[A-Za-z0-9_-]{43}\Z")
 _NAME = re.compile(r"^[A-Za-z0-9_*-]{1,64}\Z")
@@ -43,7 +44,7 @@ class Role(IntEnum):
     OBSERVER = 1
     """Watch the run, and download its model."""
     LEARNER = 2
-    """Train."""
+    """Train. If the pass is limited to certain names, its holder is a guest (`Pass.is_guest`)."""
     TRUSTED = 3
     """Train, without the limits that apply to guests."""
     OPERATOR = 4
@@ -78,12 +79,12 @@ def new_secret() -> Secret:
 
 
 def run_id(secret: Secret) -> str:
-    """Distinguishes runs with the same name. Doesn't reveal anything about the secret."""
+    """An ID that distinguishes runs with the same name. It reveals nothing about the secret."""
     return _seal(secret.reveal(), "atoll run")[:16]
 
 
 def checksum_key(secret: Secret) -> str:
-    """What trusted sites key the checksums of their batches with."""
+    """The key with which trusted sites compute the checksums of their batches."""
     return _seal(secret.reveal(), "atoll checksums")
 
 
@@ -104,7 +105,7 @@ class Pass:
     learners: int
     seal: str = field(repr=False)
     is_watch_only: bool = False
-    """Only allows watching, regardless of the role."""
+    """Whether the pass only allows watching, regardless of the role."""
 
     def admits(self, learner: str) -> bool:
         """Whether the pass is valid for this learner."""
@@ -116,10 +117,11 @@ class Pass:
 
     @property
     def is_guest(self) -> bool:
-        """Whether the limits for guests apply.
+        """Whether the holder is a *guest*: an untrusted site, to which the syncer applies extra
+        limits.
 
-        They don't apply to a pass that allows any name: its holder could evade them by switching
-        names.
+        A pass that allows any name is never a guest's: its holder could evade the limits by
+        switching names.
         """
         return self.name != ANYBODY and self.role < Role.TRUSTED
 
@@ -201,6 +203,7 @@ def presented(header: str, secret: Secret) -> Pass | None:
 
 
 def _terms(pass_: Pass) -> str:
+    """The text that a pass's seal signs: its name, role, issue time and limits."""
     numbers = (pass_.issued_ms, pass_.ends, pass_.tokens, pass_.learners)
     return ".".join(map(str, (pass_.name, pass_.role.name.lower(), *numbers)))
 

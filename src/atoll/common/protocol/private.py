@@ -1,4 +1,7 @@
-"""Reads and writes files that contain secrets. Only their owner may read them (mode 0600)."""
+"""Reads and writes files that contain secrets: invites, the run's secret and its TLS key.
+
+As with SSH keys, these files are created with mode 0600, and are refused if others can read them.
+"""
 
 from __future__ import annotations
 

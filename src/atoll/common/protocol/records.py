@@ -1,8 +1,11 @@
 """Converts the cores' events, effects, messages and states to msgpack and back, losslessly.
 
-This is for tapes and the log, which we wrote ourselves, so types are checked, but limits are not.
-Only the classes registered here are ever built. A field with a default may be missing, so records
-from an older version can be read.
+The *cores* are the state machines of the learner and the syncer (`atoll.core`). Their records are
+stored in tapes (recordings for `atoll verify`) and in the snapshots of a run's log. Atoll writes
+these files itself, so decoding checks types, but not the limits for untrusted messages.
+
+Only the classes in `RECORDS` are ever built. A field with a default may be missing, so records from
+an older version can be read.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from atoll.core.syncer.state import SyncerState
 
 
 class RecordError(ValueError):
-    """This isn't a valid record in this version of Atoll. The message says why."""
+    """A record can't be encoded or decoded by this version of Atoll. The message says why."""
 
     retryable = False
 

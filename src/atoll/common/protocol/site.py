@@ -1,13 +1,16 @@
-"""What a training process learns from its environment, and what it tells `atoll run`.
+"""How `atoll run` and the training processes that it starts communicate.
 
-`ATOLL_INVITE` and `ATOLL_NAME` say which run to join and as whom, so that a script needs neither.
+`atoll run -- COMMAND` supervises one site's training command, and restarts it after a crash. `atoll
+up` does the same at every site. A launcher such as torchrun may stand between the supervisor and
+the training process, and loses both exit codes and signals. So they use three channels:
 
-`atoll run` also names a file of events. Launchers such as torchrun stand between it and the
-learner, and lose both exit codes and signals, so the two use this file instead:
+1. **Environment variables** configure the process. They are listed below.
+2. **The events file** carries reports to the supervisor. Each process appends a line for every
+   milestone (`tell`), and one that says how it ends (`report`).
+3. **A lock on the events file** is the stop signal. The supervisor holds the lock, and releases it
+   when it is told to stop, or dies. Every learner then leaves the run.
 
-* A process appends a line when it joins or leaves, and one with its outcome (`core/outcomes.py`).
-* `atoll run` holds a lock on the file. When the lock is free, because `atoll run` was told to stop
-  or has died, every learner leaves.
+A script that is started without `atoll run` has no events file, so `tell` and `report` do nothing.
 """
 
 from __future__ import annotations
@@ -30,43 +33,96 @@ from atoll.core.outcomes import Refused, RunEnded, SentHome, SiteOutcome
 from atoll.core.reasons import Reason
 from atoll.threads import exit_on_crash, new_thread
 
-INVITE, NAME, CHECKPOINT = "ATOLL_INVITE", "ATOLL_NAME", "ATOLL_CHECKPOINT"
-EVENTS, LEAVE_S = "ATOLL_EVENTS", "ATOLL_LEAVE_S"
-RUN_ID, CURVE = "ATOLL_RUN_ID", "ATOLL_CURVE"
-"""Set by `atoll run` only. The curve is a name for this site in this run, for loggers."""
-UNDER_UP = "ATOLL_UNDER_UP"
+# ------------------------------------------------------------ variables that users may set
+# `atoll run` takes these as the defaults of its options, and sets them for its command
+# (`launcher/node/site_program.py`). The learner reads them, so a script needs no arguments.
+
+INVITE = "ATOLL_INVITE"
+"""The run to join: the path of its invite, or its bucket."""
+NAME = "ATOLL_NAME"
+"""The site's name in the run."""
+CHECKPOINT = "ATOLL_CHECKPOINT"
+"""The folder in which the site keeps its copy of the model, for restarts."""
+
+# ------------------------------------------------------------ variables that `atoll run` sets
+
+EVENTS = "ATOLL_EVENTS"
+"""The path of the events file. Set by `launcher/node/supervisor.py`, and read in this module."""
+LEAVE_S = "ATOLL_LEAVE_S"
+"""How many seconds a process gets to leave the run. Set and read along with `EVENTS`."""
 SEED = "ATOLL_SEED"
-"""Set by `atoll run`: what Python, NumPy and torch are seeded with when a command starts."""
-DATA_SOURCE = "ATOLL_DATA_SOURCE"
-"""Set by the hooks of `atoll run`, for `Data.source`."""
-COMMAND, MARKS = "ATOLL_COMMAND", "ATOLL_MARKS"
-"""The command's words as JSON, and what its marks have divided (`core/placeholders.py`)."""
-CLAIMS, KEEPS_OFF_HUB = "ATOLL_CLAIMS", "ATOLL_KEEPS_OFF_HUB"
-"""Set under `atoll up` for some sites, see `learner/adapter/own_files.py`."""
-MUST_TRAIN = "ATOLL_MUST_TRAIN"
-"""Set by `atoll up --continue` on a run that has ended, in case the new config isn't longer."""
+"""The seed for Python, NumPy and torch, so that all sites split their data in the same way. Read by
+`learner/unedited/boot/sitecustomize.py` when Python starts.
+"""
+RUN_ID = "ATOLL_RUN_ID"
+"""The run's ID, for the user's command. Atoll doesn't read it."""
+CURVE = "ATOLL_CURVE"
+"""A name for this site in this run. `learner/unedited/hooks.py` gives it to the trainer's loggers,
+so that a restart continues the same curve.
+"""
+COMMAND = "ATOLL_COMMAND"
+"""The command's words as JSON. The adapter (`learner/adapter/site.py`) quotes them in advice."""
+MARKS = "ATOLL_MARKS"
+"""How the command's placeholders, such as `{batch:8}`, were filled in (`core/placeholders.py`).
+Read by the adapter.
+"""
 WAIT_FOR_OPTIMIZER = "ATOLL_WAIT_FOR_OPTIMIZER"
-"""Set by `--wait-for-optimizer`, see `learner/unedited/no_optimizer.py`."""
+"""Set by `--wait-for-optimizer`. Then `learner/unedited/hooks.py` doesn't stop a command that seems
+to train without a torch optimizer.
+"""
+DATA_SOURCE = "ATOLL_DATA_SOURCE"
+"""A digest of the script's arguments that name its data. Set inside the training process by
+`learner/unedited/hooks.py`, and read by the adapter as the default of `Data.source`.
+"""
+
+# ------------------------------------------------------------ variables that only `atoll up` sets
+
+UNDER_UP = "ATOLL_UNDER_UP"
+"""Set for everything that `atoll up` starts. Read by `is_under_up`."""
+CLAIMS = "ATOLL_CLAIMS"
+"""For sites on the user's own machine: a folder that records which site uses which output folder.
+Read by `learner/adapter/own_files.py`, so that these sites don't overwrite each other's results.
+"""
+KEEPS_OFF_HUB = "ATOLL_KEEPS_OFF_HUB"
+"""Set for all sites but the first. `learner/adapter/own_files.py` then disables `push_to_hub`."""
+MUST_TRAIN = "ATOLL_MUST_TRAIN"
+"""Set by `atoll up --continue` if the run had ended. If the new config doesn't make the run longer,
+joining then fails, so that the script doesn't overwrite its earlier results.
+"""
 PLACEMENT = "ATOLL_PLACEMENT"
-"""Set for a syncer that `atoll up` has started, see `SyncerOptions.placement`."""
-MISTAKE, TOLD_TO_STOP = 2, 75
-"""Exit codes. Schedulers know 75 as "try again later"."""
+"""For the syncer: identifies where `atoll up` has started it. `atoll syncer` reads it into
+`SyncerOptions.placement`.
+"""
+
+# ------------------------------------------------------------ exit codes
+
+MISTAKE = 2
+"""The user has to fix something, so a restart won't help."""
+TOLD_TO_STOP = 75
+"""The process was stopped from outside. Schedulers know 75 as "try again later"."""
 PROBE_FAILED = 69
 """The exit code of `atoll part --probe` if the site can't reach the syncer."""
 
+# ------------------------------------------------------------ the events file
+
 Kind = Literal[
-    "python",  # a Python process has started
-    "joining",
-    "joined",
-    "stepped",  # it has taken its first step
-    "trained",  # it has taken some steps, and the run has begun to merge them, or is away
-    "warning",
-    "needs",  # it was told to leave, and needs so many seconds for that
-    "left",
-    "outcome",  # see `report`
+    # A process's milestones, in order. The supervisor uses them to tell how far an attempt got, and
+    # whether to restart it (`launcher/node/endings.py`).
+    "python",  # a Python interpreter has started
+    "joining",  # the learner is about to connect to the syncer
+    "joined",  # the run has admitted the learner
+    "stepped",  # the learner has taken its first step
+    "trained",  # it has taken some steps, and merging has begun (or the syncer is unreachable)
+    "left",  # the learner has left the run
+    # How a process ends.
+    "needs",  # it was told to leave, and needs `text` seconds for that
+    "outcome",  # why it exits: a `SiteOutcome` (`core/outcomes.py`), written by `report`
+    # Information that the supervisor passes on to the user.
+    "warning",  # a warning that the process has logged
     "best",  # the trainer's best checkpoint, as `score path`. A lower score is better
-    "shown",  # a metric of the final model, as `name=value`, which came too late for the learner
+    "shown",  # a metric of the final model, as `name=value`, reported after training had ended
 ]
+"""The kinds of events. The training process writes them all, and the supervisor reads them."""
 SECOND_TRAINING = (
     "the command started a second training after the run was over. A run trains one model once: "
     "give each training its own run, and its own `atoll run`"
@@ -77,7 +133,7 @@ _leaving_times_s: list[Callable[[], float]] = []
 
 
 class SiteEvent(NamedTuple):
-    """A line in the file of events."""
+    """One line in the events file: what has happened in the process `pid`, and any details."""
 
     kind: Kind
     pid: int
@@ -85,7 +141,7 @@ class SiteEvent(NamedTuple):
 
     @property
     def outcome(self) -> SiteOutcome | None:
-        """What `report` has written, if this is such a line."""
+        """The outcome that `report` has written; None if this event is of another kind."""
         if self.kind != "outcome":
             return None
         name, fields = json.loads(self.text)
@@ -95,7 +151,7 @@ class SiteEvent(NamedTuple):
 
 
 def is_supervised() -> bool:
-    """Whether `atoll run` started this process."""
+    """Whether `atoll run` or `atoll up` started this process, directly or through a launcher."""
     return EVENTS in os.environ
 
 
@@ -112,12 +168,15 @@ def audience() -> Audience:
 
 
 def tell(kind: Kind, text: str = "") -> None:
-    """Tell `atoll run` what has happened, if it started this process."""
+    """Append an event to the events file. Does nothing if this process has no supervisor.
+
+    "joining" also starts the thread that makes this process leave when the supervisor stops.
+    """
     if not is_supervised():
         return
     if kind == "left":
         _has_left.set()
-        _leaving_times_s.clear()  # it would keep the model in memory
+        _leaving_times_s.clear()  # the callback would keep the model in memory
     elif kind == "joining":
         _has_left.clear()
         new_thread("run", _leave_when_told, on_crash=exit_on_crash).start()
@@ -126,7 +185,7 @@ def tell(kind: Kind, text: str = "") -> None:
 
 
 def text_of(outcome: SiteOutcome) -> str:
-    """An outcome as the text of an event."""
+    """Encode an outcome as the text of an "outcome" event."""
     return json.dumps([type(outcome).__name__, asdict(outcome)])
 
 
@@ -136,18 +195,25 @@ def report(outcome: SiteOutcome) -> None:
 
 
 def allow_for_leaving(needed_s: Callable[[], float]) -> None:
-    """Say how long this process needs to leave. That depends on its steps and its link."""
+    """Register a function that estimates how many seconds this process needs to leave the run.
+
+    The time depends on the process's steps and link. After a stop signal, the process gets that
+    long, or `LEAVE_S` if that is longer.
+    """
     if is_supervised():
         _leaving_times_s[:] = [needed_s]
 
 
 def refuse(why: str) -> NoReturn:
-    """End this process because of a mistake that a restart won't cure."""
+    """Exit with this message, because of a user's mistake that a restart won't fix."""
     _exit_with(Refused(why))
 
 
 def go_home(reason: Reason) -> NoReturn:
-    """End this process without its script's last lines, because the run has sent it home."""
+    """Exit with this reason, because the run is suspended or has stopped this site.
+
+    The rest of the user's script doesn't run, so it can't save an unfinished model as the result.
+    """
     _exit_with(SentHome(str(reason), reason.encoded_problem))
 
 
@@ -158,14 +224,14 @@ def _exit_with(outcome: Refused | SentHome) -> NoReturn:
 
 
 def refuse_second_training() -> None:
-    """End this process if the command has already seen its run end."""
+    """Exit if the command starts to train again after one of its processes has seen the run end."""
     events = events_in(Path(os.environ[EVENTS])) if is_supervised() else []
     if any(event.outcome == RunEnded() for event in events):
         refuse(SECOND_TRAINING)
 
 
 def events_in(path: Path) -> list[SiteEvent]:
-    """The events so far. A line that is still being written is left out."""
+    """Read all events in an events file. A line that is still being written is left out."""
     try:
         lines = path.read_text(encoding="utf-8").split("\n")[:-1]
     except OSError:
@@ -174,6 +240,10 @@ def events_in(path: Path) -> list[SiteEvent]:
 
 
 def _leave_when_told() -> None:
+    """Wait until the supervisor releases its lock, and then stop this process.
+
+    SIGTERM makes the learner leave in order. If that takes too long, the process exits by force.
+    """
     try:
         with Path(os.environ[EVENTS]).open(encoding="utf-8") as file:
             fcntl.flock(file, fcntl.LOCK_SH)
@@ -184,4 +254,4 @@ def _leave_when_told() -> None:
         tell("needs", str(limit_s))
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(limit_s)
-        os._exit(TOLD_TO_STOP)  # it hangs, perhaps waiting for a process that is gone
+        os._exit(TOLD_TO_STOP)  # the process hangs, perhaps waiting for a peer that is gone

@@ -1,8 +1,9 @@
-"""TLS with one certificate per run, distributed in the run's invites.
+"""Creates a run's self-signed TLS certificate, and the TLS contexts of the syncer and its clients.
 
-Clients trust only this certificate, and require TLS 1.2 or newer. Verification can't be turned off.
-The certificate can't sign others, so only a server with the run's key is accepted. Checking its
-host name would add nothing, and would keep the syncer from moving to another address.
+Each run has one certificate, which its invites contain. Clients trust only this certificate, and
+require TLS 1.2 or newer. Verification can't be turned off. The certificate can't sign others, so
+only a server with the run's key is accepted. Checking its host name would add nothing, and would
+keep the syncer from moving to another address.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from atoll.common.protocol.private import refuse_if_open, write_private
 
 VALID_DAYS = 825
 CLOCK_SKEW = timedelta(days=1)
+"""A new certificate is backdated by this much, for clients whose clocks are behind."""
 CURVE = "prime256v1"
-"""The only curve allowed for key exchange. Otherwise strangers could choose P-384, which costs the
-syncer ten times as much processor time. All clients support this one. X25519 isn't faster, and FIPS
-forbids it."""
+"""The only curve allowed for key exchange. Otherwise an attacker could choose P-384, which costs
+the syncer ten times as much CPU time. All clients support this curve. X25519 isn't faster, and FIPS
+forbids it.
+"""
 LONGEST_COMMON_NAME = 64
 
 
@@ -73,7 +76,9 @@ def write_credentials(credentials: Credentials, certificate: Path, key: Path) ->
 
 
 class ServerContext(ssl.SSLContext):
-    """A context that knows its certificate and key, so that another process can make the same."""
+    """A TLS context that remembers the paths of its certificate and key (`files`), so that a merger
+    process can create an equal context.
+    """
 
     files: tuple[str, str]
 
@@ -99,8 +104,10 @@ def server_context(certificate: Path, key: Path) -> ServerContext:
 
 
 def client_context(ca_pem: str, word: str = "") -> ssl.SSLContext:
-    """A TLS context for a client that trusts only this certificate. The server can read `word`
-    before the handshake.
+    """A TLS context for a client that trusts only this certificate.
+
+    `word` is offered as an ALPN protocol, which the server can read before the handshake.
+    Connections for tiles use it to name their lane (`constants.LANE`).
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if word:

@@ -5,6 +5,9 @@
     names    list the files in a folder, in order
     delete   delete files
 
+`Blobs` in `interface.py` defines these methods, and this file has their errors. `log/` builds a
+run's durable state on top of them.
+
 A run never overwrites a file, and needs no locks or clocks, so it works equally well with a folder
 (`folder.py`), a bucket (`bucket.py`), or a dictionary in tests.
 
@@ -61,14 +64,15 @@ class LateListing(UnsuitableStore):
 
 
 DENIED = ("PermissionDeniedError", "UnauthenticatedError")
-"""The client's errors for missing permissions. A denied listing shows up only as status 403."""
+"""The names of obstore's errors for missing permissions. A denied listing only shows status 403."""
 
 
 class BucketFailed(StoreError):
     """A bucket refused a request, or can't be reached.
 
-    The message names no file and no duration, so that a log can tell a repeat from news. Only a
-    refusal is final. Missing credentials may not be: a new machine gets them from a service.
+    The message names no file and no duration, so a repeated failure has the same text and can be
+    logged just once. Only missing permissions and a missing bucket are permanent. Missing
+    credentials may be temporary: a new cloud machine gets them from a metadata service.
     """
 
     def __init__(self, address: str, error: Exception) -> None:
@@ -97,7 +101,7 @@ class BucketFailed(StoreError):
 
 
 def _passing_failure(said: str) -> str:
-    """The gist of the client's long message about a request that may work later."""
+    """Summarize obstore's long message about a temporary failure."""
     answer = re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said)
     if answer:
         status, code = answer.groups()

@@ -30,12 +30,14 @@ if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
 RETRY_S = 20.0
+"""How long the client library may keep retrying a failed request."""
 STALL_S = 30.0
 FIRST_BYTES_PER_S = 250_000
 """The upload speed to expect of one connection until we know better."""
 LEAST_BYTES_PER_S = 1000
-"""An upload that is even slower than this counts as stalled."""
+"""An upload that is slower than this counts as stalled."""
 MARGIN = 4
+"""The factor by which an upload's time limit grows, and the safety margin on its expected speed."""
 LISTING_THREADS = 16
 SCHEMES = ("s3", "gs", "az")
 
@@ -50,12 +52,12 @@ class BucketBlobs:
     def __init__(self, address: str) -> None:
         self.address = address
         self._client = cache(partial(_open, address))
-        """The client with a given time limit, which can only be set for a whole client."""
+        """Returns the client for a given time limit. obstore can't set a limit per request."""
         self._store = self._client(STALL_S)
         self._bytes_per_s: float = FIRST_BYTES_PER_S
 
     def create(self, name: str, body: Body) -> bool:
-        """See `Blobs`."""
+        """Upload a new file, allowing more time on a slow link. False if its name is taken."""
         data, limit_s = bytes(body), STALL_S
         while limit_s * self._bytes_per_s < len(data):
             limit_s *= MARGIN
@@ -76,7 +78,7 @@ class BucketBlobs:
             self._bytes_per_s = len(data) / limit_s
 
     def _put(self, name: str, data: bytes, limit_s: float) -> bool:
-        """One attempt to `create` a file. A success raises the speed that is expected."""
+        """Make one attempt to create a file. A fast upload increases the expected speed."""
         from obstore.exceptions import AlreadyExistsError
 
         began_s = time.monotonic()
@@ -90,7 +92,7 @@ class BucketBlobs:
         return True
 
     def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
-        """See `Blobs`."""
+        """Download a file. None if it doesn't exist, and empty if it exceeds `max_bytes`."""
         with self._errors():
             try:
                 found = self._store.get(name)
@@ -99,7 +101,11 @@ class BucketBlobs:
                 return None
 
     def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
-        """See `Blobs`. A guest's folder with a name that the client can't read looks empty."""
+        """List the files below a folder, as `Blobs.names` describes.
+
+        A guest (an untrusted site) can create a file whose name obstore can't parse. Then that
+        guest's folder looks empty, and all other folders are still listed.
+        """
         from obstore.exceptions import BaseError
 
         with self._errors():
@@ -123,7 +129,7 @@ class BucketBlobs:
             return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
-        """See `Blobs`."""
+        """Delete files, ignoring any that are gone already."""
         names = list(names)
         if names:
             # Some providers report files that are already gone.
@@ -132,6 +138,7 @@ class BucketBlobs:
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
+        """Turn obstore's errors in this block into `BucketFailed`."""
         from obstore.exceptions import BaseError
 
         try:
@@ -147,6 +154,7 @@ def _warn_of_odd_name(folder: str) -> None:
 
 
 def _open(address: str, stall_s: float) -> ObjectStore:
+    """Create an obstore client whose requests fail after `stall_s` without receiving a byte."""
     try:
         from obstore.exceptions import BaseError
         from obstore.store import from_url

@@ -1,9 +1,10 @@
-"""All of a store's disk operations, in one place so that tests can make each one fail.
+"""The disk operations of a store in a folder, in one place so that tests can make each one fail.
 
-`Disk` provides the individual operations, unbuffered. `write_file` combines them.
+`Disk` provides the individual operations, unbuffered. `write_file` combines them to write a new
+file durably.
 
-`write_whole` is for text files. If it fails, for example because the disk is full, the old content
-is still there.
+`write_whole` replaces a text file atomically: if it fails, for example because the disk is full,
+the old content is still there.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class Disk:
-    """The operations. They raise `OSError`, which `disk_errors` turns into store errors."""
+    """Thin wrappers of system calls. They raise `OSError`, which `disk_errors` converts."""
 
     def create(self, path: Path) -> int:
         """Open a new file with mode 0600. Raises `FileExistsError` if the name is taken."""
@@ -52,7 +53,7 @@ class Disk:
         os.close(fd)
 
     def fsync_file(self, path: Path) -> None:
-        """Like `fsync`, but by path."""
+        """Open the file at this path, and wait until it is on the disk."""
         fd = os.open(path, os.O_RDONLY)
         try:
             self.fsync(fd)

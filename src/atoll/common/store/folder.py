@@ -1,4 +1,4 @@
-"""A store in a folder.
+"""A store for a run's files (see `Blobs`) in a local folder, or a shared one such as on NFS.
 
 A new file is first written under a temporary name. Then it gets its real name, as a hard link:
 
@@ -41,7 +41,7 @@ class FolderBlobs:
         self._known: set[Path] = set()
 
     def create(self, name: str, body: Body) -> bool:
-        """See `Blobs`."""
+        """Write a new file atomically, and flush it to disk. False if its name is taken."""
         path = self.root / name
         temporary = self.root / TEMPORARY / f"{self._token}-{next(self._numbers)}"
         with disk_errors(self._disk, path, len(body)):
@@ -58,7 +58,7 @@ class FolderBlobs:
         return is_mine
 
     def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
-        """See `Blobs`."""
+        """Read a file. None if it doesn't exist; empty if it is too large or not a regular file."""
         path = self.root / name
         with read_errors(path), suppress(FileNotFoundError):
             status = path.stat()
@@ -67,14 +67,14 @@ class FolderBlobs:
         return None
 
     def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
-        """See `Blobs`."""
+        """The sorted names of the files below a folder that sort after `after`, up to `most`."""
         with read_errors(self.root / folder):
             paths = [path for path in (self.root / folder).rglob("*") if path.is_file()]
         names = (path.relative_to(self.root).as_posix() for path in paths)
         return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
-        """See `Blobs`."""
+        """Delete files, ignoring any that are gone already."""
         for name in names:
             path = self.root / name
             with disk_errors(self._disk, path), suppress(FileNotFoundError):
@@ -86,10 +86,14 @@ class FolderBlobs:
             return self._disk.free_bytes(self.root)
 
     def remove_leftovers(self) -> None:
-        """Delete temporary files left by killed processes. Only the run's owner may do this."""
+        """Delete temporary files left by killed processes.
+
+        Only the syncer that owns the run may do this, because it also deletes files being written.
+        """
         delete_stored(self, self.names(TEMPORARY))
 
     def _link(self, temporary: Path, path: Path) -> bool:
+        """Give a temporary file its real name. False if another writer has taken that name."""
         try:
             self._disk.link(temporary, path)
         except FileExistsError:

@@ -1,4 +1,7 @@
-"""The four methods that every store has."""
+"""`Blobs`: the interface of a store, which is where a run keeps its files.
+
+`folder.py` and `bucket.py` implement it, and `places.store_at` opens the right one for an address.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from typing import Protocol
 
 Body = bytes | bytearray | memoryview
 ANY = sys.maxsize
+"""As `max_bytes` or `most`: no limit."""
 
 
 class Blobs(Protocol):
@@ -19,7 +23,7 @@ class Blobs(Protocol):
     """
 
     poll_s: float
-    """How often to poll for new files."""
+    """The time to wait between two polls for a new file."""
 
     def create(self, name: str, body: Body) -> bool:
         """Write a new file durably: it survives a power loss. False if the name is taken."""

@@ -1,4 +1,4 @@
-"""Lists a run's files. A store may also hold files of the user's, which these functions ignore."""
+"""Lists the files in a store that Atoll has written, and ignores any files of the user's."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from atoll.common.store.interface import Blobs
 from atoll.deleting import is_stored_name
 
 PAGE = 1000
-"""A bucket lists this many names per request. No folder gets more than two pages."""
+"""A bucket lists this many names per request. `by_folder` reads at most two pages of a folder."""
 
 
 def own_names(store: Blobs, folder: str, after: str = "") -> list[str]:
-    """See `Blobs.names`."""
+    """The sorted names of Atoll's files below `folder` that sort after `after`."""
     return list(filter(is_stored_name, store.names(folder, after)))
 
 
 def by_folder(store: Blobs, top: str) -> dict[str, list[str]]:
-    """The files in each folder below `top`, where guests write. Of a flooded folder only the first
-    files are listed, so that all other folders are seen.
+    """The names of Atoll's files in each subfolder of `top`, by subfolder.
+
+    Guests (untrusted sites) write to these subfolders. If a guest floods its subfolder, only the
+    first files in it are listed, so that the listing still reaches all other subfolders.
     """
     found, after = defaultdict[str, list[str]](list), ""
     while True:

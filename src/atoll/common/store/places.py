@@ -1,4 +1,8 @@
-"""Opens the store at an address, such as a folder or s3://bucket, and checks its reliability."""
+"""Opens the store at an address, such as a folder or s3://bucket, and checks that a run can use it.
+
+A run's log relies on two properties: only one writer can create a given file, and a new file shows
+up in listings at once. `check_store` tests both.
+"""
 
 from __future__ import annotations
 
@@ -45,16 +49,19 @@ def store_at(address: str, disk: Disk | None = None) -> Blobs:
 
 
 def something_in(blobs: Blobs) -> str | None:
-    """A name in a store, unless it is empty. In a folder, links and other folders count too."""
+    """The name of any one file in a store; None if the store is empty.
+
+    In a folder, links and subfolders count too.
+    """
     if not isinstance(blobs, FolderBlobs):
         return min(blobs.names("", most=1), default=None)
     with read_errors(blobs.root):
         names = {path.name for path in blobs.root.iterdir()} if blobs.root.exists() else set()
-    return min(names - {TEMPORARY}, default=None)  # a crash may have left a draft of ours
+    return min(names - {TEMPORARY}, default=None)  # a crash may have left our temporary files
 
 
 def copy_folder(folder: Path, address: str) -> None:
-    """Copy a folder's files into a bucket. Raises StoreError if one exists there already."""
+    """Copy a folder's files into a bucket. Raises StoreError if a file exists there already."""
     blobs = store_at(address)
     for path in sorted(filter(Path.is_file, folder.rglob("*"))):
         name = path.relative_to(folder).as_posix()

@@ -1,8 +1,10 @@
-"""A run's page: one HTML document, which gets its data from the syncer or has it embedded.
+"""A run's web dashboard: a single HTML document with its scripts and styles inlined.
 
-`document` combines `dashboard.html`, `dashboard.css`, `dashboard.js` and the chart library uPlot
-into one file. Its Content-Security-Policy allows only these scripts, and requests to the server
-that it came from.
+`document` combines `dashboard.html`, `dashboard.css`, `dashboard.js` and the chart library uPlot.
+The syncer serves the result, which then requests the run's data (`history.py`). `saved` embeds the
+data instead, for `atoll watch --save` and `atoll down`.
+
+The Content-Security-Policy allows only these scripts, and requests to the dashboard's own server.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _SCRIPT = re.compile(r'<script( type="module")? src="(.+?)"></script>')
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A page, and the Content-Security-Policy that goes with it."""
+    """The dashboard's HTML, and the Content-Security-Policy that goes with it."""
 
     html: str
     policy: str
@@ -33,7 +35,9 @@ class Document:
 
 @dataclass(frozen=True, slots=True)
 class SiteOutput:
-    """What a site has run, and printed last. It may be private, so no syncer serves it."""
+    """A site's command and its last lines of output. These may be private, so no syncer serves
+    them.
+    """
 
     command: str
     last_lines: str
@@ -41,7 +45,7 @@ class SiteOutput:
 
 @functools.cache
 def document() -> Document:
-    """The page as a syncer serves it."""
+    """The dashboard as the syncer serves it, without any data."""
     html = _text("dashboard.html")
     html = _LINK.sub(lambda found: f"<style>{_text(found[1])}</style>", html)
     html = _SCRIPT.sub(lambda found: f"<script{found[1] or ''}>{_text(found[2])}</script>", html)
@@ -54,8 +58,9 @@ def document() -> Document:
 
 
 def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str = "") -> str:
-    """The page with a run's data embedded, as a file that needs no syncer and no network. `best`
-    says where its best checkpoint is.
+    """The dashboard with a run's data embedded, as HTML that needs no syncer and no network.
+
+    `outputs` has each site's output by name, and `best` says where the run's best checkpoint is.
     """
     dashboard = document()
     policy = dashboard.policy.partition("; frame-ancestors")[0]  # not allowed in <meta>
@@ -69,6 +74,7 @@ def saved(past: Past, outputs: Mapping[str, SiteOutput] | None = None, best: str
 
 
 def _embedded(id: str, value: object) -> str:
+    """A <script> element that holds a value as JSON, for `dashboard.js` to read."""
     # A string in the data must not close the <script> element.
     data = msgspec.json.encode(value).decode().replace("<", "\\u003c")
     return f'<script type="application/json" id="{id}">{data}</script>'
@@ -79,6 +85,7 @@ def _text(name: str) -> str:
 
 
 def _hashes(html: str, tag: str) -> str:
+    """The hashes of all `tag` elements' contents, formatted for a Content-Security-Policy."""
     inside = re.findall(rf"<{tag}[^>]*>(.*?)</{tag}>", html, re.DOTALL)
     digests = [base64.b64encode(hashlib.sha256(text.encode()).digest()) for text in inside]
     return " ".join(f"'sha256-{digest.decode()}'" for digest in digests)

@@ -1,14 +1,17 @@
-// A run's page. Its data is either embedded in the document (#saved) or long-polled from the syncer,
-// which has something new about once a second.
+// Draws a run's dashboard (dashboard.html): its state, tables and charts.
+//
+// All data is in `past`, a `Past` from history.py. It is either embedded in the document (#saved), or
+// long-polled from the syncer, which has something new about once a second. `draw` then updates everything.
+//
 // Some strings, such as names, come from learners, so never insert a string as markup.
 
 const $ = (id) => document.getElementById(id);
 const SILENT_S = 5; // after this long without an answer, the state is unknown
-const MAX_FIGURES = 5000; // beyond this, reload the history, which the syncer has thinned out
+const MAX_POINTS = 5000; // beyond this, reload the history, which the syncer has thinned out
 const MAX_EVENTS = 300;
 const NAMED = 12; // with more learners than this, the charts have no room for names
 const NOTHING = { at: 0, status: null, contributed: {}, figures: [], events: [], changes: [] };
-// Column indices in a row of figures, in the order of `Point` in history.py.
+// `past.figures` has a row for each point in time. These are its columns, in the order of `Point` in history.py.
 const [
   AT,
   TRAINED,
@@ -86,9 +89,10 @@ const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 // ------------------------------------------------------------------ from the syncer
 
+// Poll the syncer forever, and redraw after each answer.
 async function follow() {
   for (;;) {
-    const after = past.figures.length > MAX_FIGURES ? 0 : past.at;
+    const after = past.figures.length > MAX_POINTS ? 0 : past.at;
     try {
       const headers = token ? { Authorization: `Bearer ${token}` } : {};
       const options = { headers, cache: "no-store", signal: AbortSignal.timeout(15000) };
@@ -108,6 +112,7 @@ async function follow() {
   }
 }
 
+// Add an answer to `past`. With `after`, the answer only has what is newer than that time.
 function take(news, after) {
   if (after && (news.at < after || news.status.run !== past.status.run)) {
     past = NOTHING; // this address now serves a different run, so start over
@@ -159,6 +164,7 @@ function fill(id, rows) {
 
 // ------------------------------------------------------------------ the current state
 
+// The headline: the run's health and progress, or "unknown" if the syncer is silent.
 function drawHead() {
   const { status } = past;
   const silent_s = saved ? 0 : (performance.now() - heard_ms) / 1000;
@@ -224,7 +230,7 @@ function drawTables() {
       const isSlow = doing === "training" && slower > 2;
       const merged = past.contributed[name];
       const { loss, ...shown } = each.figures;
-      const others = Object.entries(shown).map(([figure, value]) => `${figure} ${value.toPrecision(3)}`);
+      const others = Object.entries(shown).map(([metric, value]) => `${metric} ${value.toPrecision(3)}`);
       const left = each.step && doing !== "finished" ? (each.tokens - each.merged) / (each.tokens / each.step) : 0;
       return [
         [name, each.process.split(" on ").slice(1).join(" on ")],
@@ -269,7 +275,7 @@ function drawTables() {
   if (status.account) drawAccount(status.account);
 }
 
-// Whether the run is worth it. `Account` in account.py says the same in the terminal.
+// Each site's share and cost, and the time of the fastest site alone. account.py computes the same for the terminal.
 function drawAccount(account) {
   const sites = Object.entries(account.sites).sort(([a], [b]) => byName(a, b));
   const work = sites.reduce((sum, [, site]) => sum + site.work, 0);
@@ -289,7 +295,8 @@ function drawAccount(account) {
   setText($("alone"), lines.join("\n"));
 }
 
-// Only a page that `atoll down` has saved has these: the syncer never sees what a site prints.
+// Each site's command and last output. Only a dashboard that `atoll down` has saved has them, because
+// the syncer never sees what a site prints.
 function drawOutputs() {
   for (const name of Object.keys(outputs).sort(byName)) {
     const [figure, caption] = [html("figure", "", ""), html("figcaption", "", name)];
@@ -318,8 +325,8 @@ function totals({ tally, ...status }) {
     ["share of that time in merged steps (goodput)", percent(Math.min(1, last[MERGED_S] / last[ASKED_S] || 0))],
     ["received from sites", bytes(last[RECEIVED])],
     ["sent to sites", bytes(last[SENT])],
-    ["passes over the data", status.data_pass],
-    ["rows repeated", status.repeated_items],
+    ["epochs over the data", status.data_pass],
+    ["samples repeated", status.repeated_items],
     ["syncer starts", status.epoch],
     ["Atoll version", status.version],
   ];
@@ -327,6 +334,7 @@ function totals({ tally, ...status }) {
 
 // ------------------------------------------------------------------ over time
 
+// The last row at or before a time, found by binary search.
 function rowAt(at) {
   let [low, high] = [0, past.figures.length];
   while (low < high) {
@@ -337,7 +345,7 @@ function rowAt(at) {
   return past.figures[low - 1];
 }
 
-// Every sample repeats the last held-out loss. Keep it only where it was new, so that it is drawn as a point.
+// Every row repeats the last held-out loss. Keep it only where it was new, so that it is drawn as a point.
 function whereNew(values) {
   let last = null;
   return values.map((value) => {
@@ -348,7 +356,7 @@ function whereNew(values) {
 }
 
 // Columns for the charts. Rates are averages over a window, which is longer if the charts show more time.
-// The loss and the user's own metrics are smoothed, because they jump between steps. Missing samples
+// The loss and the user's own metrics are smoothed, because they jump between steps. Missing rows
 // leave a gap in the lines.
 function columns() {
   const from = past.at - (Number($("span").value) || Infinity);
@@ -379,7 +387,7 @@ function columns() {
     grace: [],
     received: [],
     sent: [],
-    // Other figures that the training loops report, by name.
+    // Other metrics that the training loops report, by name.
     own: Object.fromEntries(
       Object.keys(Object.assign({}, ...rows.map((row) => row[SHOWN]))).map((name) => [name, []]),
     ),
@@ -424,15 +432,17 @@ function columns() {
 
 const ownId = (name) => `own ${name}`; // no other element has such an id
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
-// Hues far apart, light enough for a dark page and dark enough for a light one.
+// Hues far apart, light enough for a dark theme and dark enough for a light theme.
 const colourOfSite = (number) => `oklch(0.62 0.15 ${(250 + 137.5 * number) % 360})`;
-// In a run that is counted in steps, the "tokens" may be images or rows.
+// In a run that is counted in steps, the "tokens" may be images or other samples.
 const inputs = () => (past.status.budget_steps ? "inputs" : "tokens");
 const counted = () => ({ steps: STEPS, tokens: TRAINED })[$("over").value]; // undefined for time
+// The position of a time on the x-axis, which may show steps or tokens instead.
 const placeOf = (at) => (counted() ? (rowAt(at)?.[counted()] ?? 0) : at);
 let charts = {};
 let shown = null;
 
+// Create all charts anew, without data. This is needed whenever their curves or colours change.
 function makeCharts() {
   Object.values(charts).forEach((each) => each.destroy());
   const line = (label, name, value, more = {}) => ({
@@ -533,7 +543,7 @@ function chart(id, series, y, value, more = {}, paint = () => {}) {
     scales: { x: { time: !counted() }, y },
     axes: [x, side],
     series: [at, ...series],
-    hooks: { drawAxes: [paint], draw: [drawMarks], setCursor: [pointed] },
+    hooks: { drawAxes: [paint], draw: [drawEventLines], setCursor: [pointed] },
     ...more,
   };
   return new uPlot(options, [[], ...series.map(() => [])], $(id));
@@ -576,9 +586,9 @@ function drawLanes(chart) {
 }
 
 // A line for each event whose kind is in the key above the charts, in the same colour.
-function drawMarks(chart) {
+function drawEventLines(chart) {
   const colours = new Map(
-    [...$("marks").children].map((dot) => [dot.classList[1], getComputedStyle(dot).getPropertyValue("--is")]),
+    [...$("eventKey").children].map((dot) => [dot.classList[1], getComputedStyle(dot).getPropertyValue("--is")]),
   );
   const { ctx, bbox } = chart;
   ctx.save();
@@ -628,10 +638,10 @@ function drawCharts() {
   queueMicrotask(
     () => moment || Object.values(charts).forEach((each) => each.setLegend({ idx: x.length - 1 })),
   );
-  if ($("figures").open) drawFigures();
+  if ($("pointsTable").open) drawPointsTable();
 }
 
-function drawFigures() {
+function drawPointsTable() {
   const every = Math.ceil(shown.at.length / 60);
   const rows = shown.rows.map((row, index) => [
     clock(row[AT]),
@@ -658,6 +668,7 @@ function pointTo(slider) {
   Object.values(charts).forEach((each) => each.setCursor({ left, top: -1 }));
 }
 
+// Show the values and events at the time under the cursor.
 function pointed(chart) {
   const index = chart.cursor.left >= 0 ? chart.cursor.idx : null;
   const at = (index !== null && shown?.at[index]) || 0;
@@ -668,11 +679,11 @@ function pointed(chart) {
   const events = past.events
     .filter(([when]) => Math.abs(when - at) <= near_s)
     .map(([, , name, text]) => `${name} ${text}`.trim());
-  const figures = `${clock(at)}, ${short(shown.rows[index]?.[TRAINED] ?? 0)} ${inputs()}, loss ${digits(shown.loss[index])}`;
-  setText($("then"), at ? [figures, ...events].join(" · ") : "");
+  const summary = `${clock(at)}, ${short(shown.rows[index]?.[TRAINED] ?? 0)} ${inputs()}, loss ${digits(shown.loss[index])}`;
+  setText($("then"), at ? [summary, ...events].join(" · ") : "");
 }
 
-// ------------------------------------------------------------------ the whole page
+// ------------------------------------------------------------------ the whole dashboard
 
 function draw() {
   drawHead();
@@ -692,7 +703,7 @@ document.addEventListener("visibilitychange", draw);
 $("over").addEventListener("change", draw);
 $("span").addEventListener("change", draw);
 $("smoothing").addEventListener("input", draw);
-$("figures").addEventListener("toggle", draw);
+$("pointsTable").addEventListener("toggle", draw);
 $("moment").addEventListener("input", ({ target }) => {
   if (target.value === target.max)
     Object.values(charts).forEach((each) => each.setCursor({ left: -10, top: -10 }));

@@ -1,8 +1,12 @@
-"""The history of a run, for its page: metrics over time, what each learner was doing, and events.
+"""A run's history for the dashboard: metrics over time, what each learner was doing, and events.
 
-A status is added about once a second, off the control thread. The history's size is bounded: the
-last few minutes are kept in full, and older points are thinned out. The history is saved next to
-the run's log, so a restarted syncer can add to it, and a finished run's page needs no syncer.
+The syncer adds its status about once a second, outside its control thread. `History` turns each
+status into a `Point` for the charts, and compares it with the previous status to find events, such
+as a site that has joined or was lost.
+
+The history's size is bounded: the last few minutes are kept in full, and older points are thinned
+out. The history is saved next to the run's log, so a restarted syncer can add to it, and a finished
+run's dashboard needs no syncer.
 """
 
 from __future__ import annotations
@@ -34,7 +38,8 @@ BRIEF_S = 5.0
 MAX_EVENTS = 1000
 MAX_CHANGES = 5000
 MAX_CURVES = 12
-"""With more learners than this, the page shows their median and range instead of a curve each."""
+"""With more learners than this, the dashboard shows their median and range, not a curve for each.
+"""
 
 JOINING = "joining"
 TRAINING = "training"
@@ -52,7 +57,10 @@ else:  # a history from another version is still worth reading
 
 
 class Point(NamedTuple):
-    """The run at one moment. Most fields are running totals, so two points give a rate."""
+    """The run at one moment. Most fields are running totals, so two points give a throughput.
+
+    A point is stored as a JSON array, and `dashboard.js` relies on the order of these fields.
+    """
 
     at: float
     trained: int = 0
@@ -64,8 +72,9 @@ class Point(NamedTuple):
     held_out: float | None = None
     """The last measured held-out loss of the merged model."""
     merged_s: float = 0.0
-    """Learner time spent on steps that were merged. `asked_s` is the total learner time."""
+    """Learner time spent on steps that were merged. Divided by `asked_s`, this is the goodput."""
     asked_s: float = 0.0
+    """The total time of all learners."""
     learners_merged: int = 0
     """How many learners were in a merge, out of `learners_live`. Both are sums over all rounds."""
     learners_live: int = 0
@@ -103,19 +112,19 @@ class Lost(NamedTuple):
     """A learner's state when it was lost, kept until that learner's work is merged again."""
 
     at: float
-    """When it took its last step. The syncer only notices later that it is missing."""
+    """When the learner took its last step. The syncer only notices later that it is missing."""
     incarnation: int
     tokens: int
     merged: int
     token_s: float
-    """Its time per token, in seconds."""
+    """The learner's time per token, in seconds."""
     is_told: bool
     """Whether a "lost" event was recorded. There is none after a syncer restart, because learners
     that merely lost their connection keep training."""
 
 
 class Past(msgspec.Struct):
-    """What the page gets: the current status, and what is new since its last request."""
+    """The dashboard's data: the current status, and the points, events and changes up to `at`."""
 
     at: float = 0.0
     status: UncheckedStatus = {}
@@ -124,13 +133,16 @@ class Past(msgspec.Struct):
     carried: dict[str, tuple[int, int]] = {}
     """Bytes received from and sent to each learner."""
     points: list[Point] = msgspec.field(default_factory=list, name="figures")
+    """The data for the charts. Its key in the JSON is "figures"."""
     events: list[Event] = []
     changes: list[Activity] = []
+    """Each change of what a learner was doing."""
     lost: dict[str, Lost] = {}
+    """The learners that were lost, and haven't been merged since."""
 
 
 class History:
-    """Call `add` with every status. Handlers get their data from `since`.
+    """Builds a run's history. Call `add` with every status, and `since` to answer the dashboard.
 
     The wall clock is read once, at the start. After that, times follow the monotonic clock, so they
     never jump, even if somebody sets the machine's clock.
@@ -142,11 +154,12 @@ class History:
         self._wall_s = max(time.time(), self.past.at) - time.monotonic()
         self._saved_at = self.past.at
         self._totals: tuple[int, ...] = ()
+        """The running totals in the previous status, to compute how much each has grown."""
         self._token_s = 0.0
         """A learner's seconds per token, averaged over the most recently merged tokens."""
         self.held_out = self.past.points[-1].held_out if self.past.points else None
         self._expected: set[str] = set()
-        """Sites that will say when they have evaluated the final model."""
+        """The sites that will report when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
         self._state = self.past.status.get("health", {}).get("state", "")
         self._doing = {name: doing_of(learner) for name, learner in learners.items()}
@@ -157,7 +170,7 @@ class History:
             self._expected.add(site)
 
     def finish(self, site: str, held_out: float | None) -> None:
-        """A site is done. `held_out` is the final model's loss on its data, if it measured that."""
+        """Note that a site is done. `held_out` is the final model's loss on its data, if any."""
         self._expected.discard(site)
         last = self.past.points[-1] if self.past.points else Point(0.0)
         if held_out is not None and site in last.sites:
@@ -218,7 +231,7 @@ class History:
         try:
             documents.save(self._blobs, documents.HISTORY, msgspec.json.encode(self.past))
         except StoreError as error:
-            log.debug("can't save the history for the run's page: %s", error)
+            log.debug("can't save the history for the dashboard: %s", error)
 
     # ------------------------------------------------------------ what happened
 
@@ -304,6 +317,7 @@ class History:
     # ------------------------------------------------------------ points
 
     def _point(self, now: float, status: Status) -> Point:
+        """Compute the next point for the charts from a status."""
         last = self.past.points[-1] if self.past.points else Point(now)
         learners = status["learners"].values()
         live = [
@@ -361,8 +375,10 @@ def _growth(before: int, now: int) -> int:
 
 
 def doing_of(learner: LearnerStatus) -> str:
-    """The state that the page shows. A live learner is shown as troubled if it has a problem.
-    Otherwise it is joining until its first merge, and training after that.
+    """The state that the dashboard shows for a learner.
+
+    A live learner is shown as troubled if it has a problem. Otherwise it is joining until its first
+    merge, and training after that.
     """
     if learner["state"] != LIVE:
         return str(learner["state"])

@@ -1,9 +1,13 @@
-"""Checks the rules that a whole run has to obey, independently of its cores.
+"""Checks the invariants of a whole run (`RULES`), such as "no token is merged twice".
 
-`Checks.handle` gets every event from every core, along with the resulting effects and state. The
-simulator calls it live, and `atoll verify` calls it from the tapes. Tapes have no common clock, so
-`atoll verify` replays all of the syncer's tapes first, then the learners'. This means that checks
-must not depend on how the syncer's events interleave with a learner's.
+The checks keep their own books, so that they catch mistakes of the *cores*: the state machines of
+the syncer and the learners. `Checks.handle` gets every event from every core, along with the
+resulting effects and state. The simulator calls it live, and `atoll verify` calls it from the tapes
+(recordings).
+
+Tapes have no common clock, so `atoll verify` replays all of the syncer's tapes first, then the
+learners'. This means that checks must not depend on how the syncer's events interleave with a
+learner's.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ pseudo-gradient was merged.
 """
 
 Place = tuple[PseudoGradientId, int]
-"""A pseudo-gradient, and its fragment."""
+"""Identifies a pseudo-gradient: its ID, and its fragment's number."""
 
 
 @dataclass(slots=True)
@@ -49,14 +53,15 @@ class Checks:
     num_checked: Counter[str] = field(default_factory=Counter)
     """How often each rule was checked."""
     has_gaps: bool = False
-    """Part of the syncer's recording is missing, so learners may mention versions it lacks."""
+    """Whether part of the syncer's recording is missing, so learners may mention versions it lacks.
+    """
     versions: dict[int, int] = field(default_factory=dict)
     """The newest version of each fragment that is on disk."""
     num_merges: int = 0
     merged_in: dict[Place, int] = field(default_factory=dict)
     """The version that a pseudo-gradient went into."""
     merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
-    """The last merged token, for each learner, life and fragment."""
+    """The last merged token, by learner, incarnation (one stay in the run) and fragment."""
     _dropped: dict[Place, str] = field(default_factory=dict)
     _pseudo_gradients: dict[Place, PseudoGradient] = field(default_factory=dict)
     _digests: dict[tuple[int, int], str] = field(default_factory=dict)
@@ -101,7 +106,7 @@ class Checks:
     # ------------------------------------------------------------ versions
 
     def _saved(self, fragment: int, version: int, digest: str) -> None:
-        """A version is on disk, so the pseudo-gradients that went into it now count as merged."""
+        """Note that a version is on disk, so that its pseudo-gradients now count as merged."""
         before = self.versions.get(fragment, -1)
         text = f"fragment {fragment} went from version {before} to {version}"
         self._check("versions_rise_by_one", version == before + 1, text)
@@ -114,7 +119,7 @@ class Checks:
                 self._merged(term.pseudo_gradient, version)
 
     def _recovered(self, event: ev.MergeRecovered) -> None:
-        """A merge was read back from the log. A killed syncer may not have recorded it on tape."""
+        """Note a merge that was read back from the log. A killed syncer may not have it on tape."""
         merge = event.merge
         fragment, version = merge.fragment, merge.version
         known = self.versions.get(fragment, -1)
@@ -132,7 +137,7 @@ class Checks:
             self.merged_up_to[life] = max(pseudo_gradient.end_token, self.merged_up_to.get(life, 0))
 
     def _restarted(self, party: str, epoch: int, core: Any) -> None:
-        """After a restart, every version that was on disk must still be there."""
+        """Check that a restart has raised the syncer's epoch, and hasn't lost a saved version."""
         before = self._epochs.get(party, 0)
         self._check("epochs_rise", epoch > before, f"{party}: epoch {epoch} after {before}")
         self._epochs[party] = epoch
@@ -165,6 +170,7 @@ class Checks:
             self._digest(number, version, fragment.digest)
 
     def _digest(self, fragment: int, version: int, digest: str) -> None:
+        """Check that a version has the same digest wherever it is mentioned."""
         known = self._digests.setdefault((fragment, version), digest)
         text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
         self._check("one_digest_per_version", known == digest, text)
@@ -172,6 +178,7 @@ class Checks:
     # ------------------------------------------------------------ pseudo-gradients
 
     def _ordered(self, order: fx.Merge) -> None:
+        """Check a merge that the syncer has decided on, and remember it until it is saved."""
         self._orders[order.fragment, order.version] = order
         quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
         text = f"version {order.version} of fragment {order.fragment} was merged from "
@@ -181,6 +188,7 @@ class Checks:
             self._described(term.pseudo_gradient)
 
     def _merged(self, pseudo_gradient: PseudoGradient, version: int) -> None:
+        """Check that a merged pseudo-gradient wasn't merged or dropped before, even in part."""
         id, fragment = pseudo_gradient.id, pseudo_gradient.fragment
         first = pseudo_gradient.first_token
         place, life = (id, fragment), (id.learner, id.incarnation, fragment)
@@ -195,7 +203,7 @@ class Checks:
         self._check("both_sides_agree", not code, f"{id} is merged, but was dropped as {code}")
 
     def _described(self, pseudo_gradient: PseudoGradient) -> None:
-        """The learner that uploads it and the syncer that merges it must agree on it."""
+        """Check that the learner and the syncer describe a pseudo-gradient in the same way."""
         known = self._pseudo_gradients.setdefault(
             (pseudo_gradient.id, pseudo_gradient.fragment), pseudo_gradient
         )
@@ -203,7 +211,7 @@ class Checks:
         self._check("both_sides_agree", known == pseudo_gradient, text)
 
     def _forgotten(self, forget: fx.Forget) -> None:
-        """A learner has heard the fate of a pseudo-gradient, and forgets it."""
+        """Check that a learner's belief about a pseudo-gradient, merged or dropped, is true."""
         place, code = (forget.id, forget.fragment), forget.reason.code
         version = self.merged_in.get(place)
         if code == "merged":

@@ -1,4 +1,4 @@
-"""The file format of tapes.
+"""The file format of tapes: recordings of the events and decisions of a core (a state machine).
 
 Each *party* (the syncer or a learner) has numbered files: PARTY/00000001.tape and so on.
 
@@ -32,7 +32,7 @@ Role = Literal["syncer", "learner"]
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
-    """Whose tape this is, and the settings of its core.
+    """The first frame of a file: whose tape this is, and the settings of its core.
 
     `clock_s` is the machine's monotonic clock at the core's time 0.
     """

@@ -1,4 +1,7 @@
-"""Reads tapes, and finds damage in them.
+"""Reads tapes for `atoll verify`, and finds damage in them.
+
+A tape records the events and decisions of one *party*: the syncer or a learner. Its files consist
+of checksummed *frames* (`format.py`).
 
 If a process was killed, its last frame may be incomplete. Such a tape is *torn*, but usable. If
 anything else doesn't match its checksum, the tape is *damaged*.
@@ -176,8 +179,10 @@ def read_tape(path: Path) -> Tape:
 
 
 class _BadFrame(ValueError):
-    """A frame is incomplete or damaged. `is_end`: nothing follows, so the process was probably
-    killed while writing this frame.
+    """A frame is incomplete or damaged.
+
+    `is_end` means that nothing follows, so the process was probably killed while writing this
+    frame.
     """
 
     def __init__(self, text: str, is_end: bool):
@@ -206,7 +211,11 @@ def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
 
 
 def _has_wrong_length(kind: int, crc: int, rest: bytes) -> bool:
-    """Whether a frame only seems torn: the file was closed, or has all that the checksum covers."""
+    """Whether a frame that seems to be cut off really has a damaged length field.
+
+    `rest` is the file after the frame's header. The length is wrong if the file was closed
+    properly, or if some prefix of `rest` matches the frame's checksum.
+    """
     first = checksum(kind, b"")
     sums = accumulate(rest, lambda so_far, byte: crc32(bytes((byte,)), so_far), initial=first)
     return rest.endswith(frame(END, b"")) or crc in sums

@@ -1,8 +1,11 @@
-"""Records every event that a core handles, with its time and effects.
+"""Writes a tape: a recording of every event that a core handles, with its time and effects.
 
-The driver creates a writer before the core's first event, and calls `record` after each `handle`.
-About once a second, the recorded events are written to disk. Long tapes are split into files, and
-the oldest ones are deleted.
+A *core* is the state machine of the syncer or of a learner, and its *effects* are its decisions.
+`atoll verify` replays tapes to check a run.
+
+The code that runs the core creates a writer before the core's first event, and calls `record` after
+each `handle`. About once a second, the recorded events are written to disk. Long tapes are split
+into files, and the oldest files are deleted.
 
 A tape must never disturb the run. If something can't be recorded, for example because the disk is
 full, recording stops and one error is logged. Only one thread may use a writer at a time.
@@ -27,14 +30,17 @@ BUFFER_BYTES = 64 << 10
 FLUSH_S = 1.0
 FILE_BYTES = 64 << 20
 KEPT_BYTES = 8 * FILE_BYTES
-"""The space limit for all of a party's files."""
+"""The space limit for all tape files of the syncer, or of one learner."""
 _WRITE_ERRORS = (OSError, RecordError, msgspec.MsgspecError, UnicodeError, OverflowError, TypeError)
 
 log = logging.getLogger("atoll.observe.tape")
 
 
 class TapeWriter:
-    """Writes the tape for one process. `state` is the core's own object, not a copy."""
+    """Writes the tape for one process.
+
+    `state` must be the core's own object, not a copy: each new file begins with its current value.
+    """
 
     def __init__(self, root: Path, header: Header, state: object):
         self.stopped = ""

@@ -1,8 +1,10 @@
 """`atoll verify`: replays a run's tapes, and checks the rules in `checks.py`.
 
-The recorded events go through the cores again, which have to make the same decisions as before.
-Torn and missing tapes are reported but aren't errors: processes get killed, and old files are
-deleted. A damaged tape is an error, and so is a gap in the file numbers.
+A tape records the events that a *core* (the state machine of the syncer or a learner) has handled.
+The events go through the cores again, which have to make the same decisions as before.
+
+Torn tapes, whose end is cut off, and missing tapes are reported but aren't errors: processes get
+killed, and old files are deleted. A damaged tape is an error, and so is a gap in the file numbers.
 """
 
 from __future__ import annotations

@@ -1,12 +1,20 @@
 """A run's log: numbered entries that record facts, such as "fragment 3 has version 17".
 
+The log and the files that it refers to are the run's durable state. The syncer writes them, and
+resumes from them after a restart. The model is split into *fragments*, each merge makes a new
+*version* of one fragment, and a version is stored as one file for each *tile* of the fragment.
+
     entries.py     what an entry can say
     reader.py      reads a run: the newest snapshot, then all later entries
     writer.py      takes over a run, and adds entries
     snapshots.py   the state after an entry, so that reading can start there
     chain.py       which files make up a version; `values.py` reads and writes them
     retention.py   deletes what is no longer needed
+    versions.py    follows the log, to find each fragment's newest files
+    core_state.py  reads the syncer's state from a snapshot
+    documents.py   the last status, and other files that are only for display or export
     identity.py    tells runs of the same name apart
+    rollback.py    returns to an earlier model; `moving.py` moves a run to another store
 
 The files in the store (`atoll.common.store`):
 
@@ -54,7 +62,7 @@ class LogDamaged(StoreError):
 
 
 class TileDamaged(StoreError):
-    """A file with the model's values is damaged or missing, and its spare can't restore it."""
+    """A file with the model's values is damaged or missing, and parity can't restore it."""
 
     retryable = False
 
@@ -76,7 +84,7 @@ class OtherVersion(StoreError):
 
 
 class Fenced(StoreError):
-    """Another process owns the run now. This one must stop writing."""
+    """Another process has taken over the run, so this process must stop writing."""
 
     retryable = False
 

@@ -1,12 +1,17 @@
-"""Which files make up a fragment's version: a full copy, and the increments since then.
+"""Describes which files make up a version of a fragment: a full copy, and the increments since.
+
+A *fragment* is a part of the model, and every merge gives it a new version. A merge stores only its
+change to the values, an *increment*. Now and then, a snapshot stores a *full copy*. Both are
+written by the syncer's *merger* processes, as one file for each *tile* (piece) of the fragment:
 
     f/03/00000016-0002-000028.all.0005      tile 5 of fragment 3: all its values in version 16
-    f/03/00000017-0002-000031.step.0005     its change from version 16 to 17
-    f/03/00000017-0002-000031.step.spare0   restores any one of merger 0's tiles of that increment
+    f/03/00000017-0002-000031.step.0005     that tile's change from version 16 to 17
+    f/03/00000017-0002-000031.step.spare0   parity: restores any one of merger 0's tiles above
 
-`0002-000031` is attempt 31 of the run's second owner. A syncer may die before its log entry is
-written, and the next one may merge that version again, so only the log says which files count. It
-also has each tile's digest. A version's digest is a hash of the previous version's and of these.
+`0002-000031` is attempt 31 of the second syncer that has owned the run. A syncer may die before its
+log entry is written, and the next syncer may merge that version again, so only the log says which
+files count. The log also has each tile's digest. A version's digest is a hash of the previous
+version's digest and of its tiles' digests.
 """
 
 from __future__ import annotations
@@ -21,8 +26,11 @@ from msgspec.structs import replace
 from atoll.common.protocol.constants import KEPT_INCREMENTS
 
 VERSIONS = "f"
+"""The folder for all of these files."""
 INCREMENT, ALL = "step", "all"
+"""The endings of a version's name: an increment, or a full copy."""
 FOLDED, ROUNDED = "folded", "rounded"
+"""In the names of files that a merger computes on request (`folded_name`): exact, or in bf16."""
 FEW_INCREMENTS = 2
 """A reader that is at most this far behind always reads the increments, and never a full copy."""
 
@@ -32,14 +40,16 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     digest: str
+    """The version's digest (`version_digest`)."""
     tiles: tuple[str, ...]
     """Each file's `tile_digest`."""
     num_spares: int
+    """The number of parity files: one for each merger that has written this version."""
     num_bytes: int
     squares: float
     """The sum of the squared values in the files, without buffers."""
     checksum: int = 0
-    """For a full copy: `tile_files.checksum` of the values. Readers check their own copy by it."""
+    """For a full copy: `tile_files.checksum` of the values, to compare a reader's own copy with."""
     varied: tuple[str, ...] = ()
     """For version 0: the tensors whose values look trained (`tensors/start.py`)."""
 
@@ -57,12 +67,18 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """What one merger has written of a version. These add up, and then give a `Stored`."""
+    """The tiles that one merger has written of a version.
+
+    Add up the `Saved` of all mergers with `+`, and call `stored` on the sum.
+    """
 
     tiles: dict[int, str] = {}
+    """The digest of each tile, by tile number."""
     num_bytes: int = 0
     squares: tuple[float, ...] = ()
-    """One for each tile, so that their sum doesn't depend on the number of mergers."""
+    """Each tile's sum of squares, kept apart so that rounding is the same for any number of
+    mergers.
+    """
     checksum: int = 0
     varied: tuple[str, ...] = ()
 
@@ -76,8 +92,10 @@ class Saved(msgspec.Struct, frozen=True):
         )
 
     def stored(self, name: str, num_mergers: int, before: Stored | None = None) -> Stored:
-        """The whole version. `before` is the version that an increment follows, or the one whose
-        values a full copy has; None for version 0.
+        """Describe the complete version, once this object has all of its tiles.
+
+        `before` is the version that an increment follows, or the version whose values a full copy
+        has; None for version 0.
         """
         tiles = tuple(self.tiles[number] for number in range(len(self.tiles)))
         if before is None:
@@ -101,8 +119,8 @@ class Saved(msgspec.Struct, frozen=True):
 class Chain(msgspec.Struct, frozen=True):
     """A fragment's newest full copy, and the increments up to its newest version.
 
-    `increments` may begin before the full copy. Learners use these to catch up, and mergers to
-    rebuild their state.
+    `increments` may begin before the full copy. Learners use these earlier increments to catch up,
+    and mergers to rebuild their state.
     """
 
     full: Stored
@@ -110,6 +128,7 @@ class Chain(msgspec.Struct, frozen=True):
 
     @property
     def newest(self) -> Stored:
+        """The files of the newest version."""
         return self.increments[-1] if self.increments else self.full
 
     @property
@@ -139,8 +158,9 @@ class Chain(msgspec.Struct, frozen=True):
         )
 
     def for_reader(self, base: int) -> Chain:
-        """Without what a reader with version `base` (-1: none) doesn't need, because a small
-        model's chain can be larger than its increments.
+        """This chain without the parts that a reader with version `base` (-1: none) doesn't need.
+
+        For a small model, the list of files would otherwise be larger than the files to download.
         """
         increments = self.after(max(0, base))  # a reader's own weights may be version 0
         if increments is None or len(increments) > FEW_INCREMENTS:  # it may read the full copy
@@ -148,7 +168,11 @@ class Chain(msgspec.Struct, frozen=True):
         return Chain(replace(self.full, varied=()), increments or self.increments[-1:])
 
     def folded(self, full: Stored) -> Chain:
-        """With a newer full copy of a version that this chain already has."""
+        """This chain with `full` as its full copy, and without the increments that are now
+        obsolete.
+
+        `full` must be a newer copy of a version in the chain. Otherwise the chain is unchanged.
+        """
         if not self.full.version < full.version <= self.version:
             return self  # a rollback came in between, or this copy is known
         # A late reader prefers increments, as long as they are smaller than the full copy.
@@ -158,40 +182,43 @@ class Chain(msgspec.Struct, frozen=True):
 
 
 def extended(chain: Chain | None, new: Stored) -> Chain:
-    """A chain with its next version. A full one, after a rollback, starts it again."""
+    """The chain with `new` as its next version. A full copy, as after a rollback, restarts it."""
     if chain is None or new.is_full:
         return Chain(new)
     return Chain(chain.full, (*chain.increments, new))
 
 
 def version_name(fragment: int, version: int, epoch: int, attempt: int, form: str) -> str:
-    """How the names of a version's files begin."""
+    """The common prefix of the names of a version's files. `form` is `INCREMENT` or `ALL`."""
     return f"{VERSIONS}/{fragment:02d}/{version:08d}-{epoch:04d}-{attempt:06d}.{form}"
 
 
 def place_of(name: str) -> tuple[int, int]:
-    """The fragment and the version in a name."""
+    """The fragment number and the version in a file's name."""
     _, fragment, file = name.split("/")
     return int(fragment), int(file.partition("-")[0])
 
 
 def tile_name(name: str, tile: int) -> str:
-    """The file of one tile."""
+    """The name of one tile's file. `name` is the `version_name`."""
     return f"{name}.{tile:04d}"
 
 
 def spare_name(name: str, merger: int) -> str:
-    """The file from which one of a merger's tiles can be restored."""
+    """The name of the parity file from which any one of a merger's tiles can be restored."""
     return f"{name}.spare{merger}"
 
 
 def folded_name(name: str, tile: int, in_bf16: bool = False) -> str:
-    """All values of a tile after this increment. A merger computes this file on request."""
+    """The name under which a merger serves all values of a tile after the increment `name`.
+
+    This file isn't stored. The merger computes it on request.
+    """
     return f"{name}.{ROUNDED if in_bf16 else FOLDED}{tile:04d}"
 
 
 def files_of(name: str, num_tiles: int, num_spares: int) -> list[str]:
-    """All files of a version."""
+    """The names of all files of a version: its tiles, then its parity files."""
     tiles = [tile_name(name, tile) for tile in range(num_tiles)]
     return [*tiles, *(spare_name(name, merger) for merger in range(num_spares))]
 

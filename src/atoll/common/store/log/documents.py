@@ -17,7 +17,9 @@ from atoll.deleting import delete_stored
 
 STATUS, HISTORY, MODEL_FILES = "status", "history", "model-files"
 PLACEMENT = "placement"
-"""Says where `atoll up` has last put the syncer. One on any other machine mustn't take over."""
+"""The document that says where `atoll up` last started the syncer. A syncer that was started
+anywhere else mustn't take over the run.
+"""
 
 
 def save(blobs: Blobs, name: str, body: Body) -> None:

@@ -1,4 +1,9 @@
-"""Log entries: the kinds of facts, and how they are stored (a digest, then JSON)."""
+"""The entries of a run's log: the kinds of facts that they record, and their file format.
+
+The syncer appends an `Entry` before it announces anything that has to survive a restart, such as a
+merge. An entry's file has two lines: a SHA-256 digest, and the JSON that the digest covers. These
+classes are stored by field name, so renaming a field changes the file format.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,8 @@ class Owner(msgspec.Struct, frozen=True):
     pid: int
     token: str
     is_rollback: bool = False
-    """This is `atoll rollback`, which only borrows the run from its syncer."""
+    """Whether the process is `atoll rollback`, which gives the run back to its syncer afterwards.
+    """
 
     def __str__(self) -> str:
         return f"process {self.pid} on {self.host}"
@@ -47,13 +53,15 @@ class Begun(msgspec.Struct, frozen=True, tag="begun"):
 
 
 class LaidOut(msgspec.Struct, frozen=True, tag="layout"):
-    """How the model is split into fragments."""
+    """Records how the model is split into fragments (`Layout.to_dict`)."""
 
     layout: dict[str, Any]
 
 
 class Decided(msgspec.Struct, frozen=True, tag="decision"):
-    """A decision by the core that has to survive a restart, such as a new lease or phase."""
+    """A decision of the syncer's core that has to survive a restart, such as a new phase of the
+    run.
+    """
 
     number: int
     kind: str
@@ -61,8 +69,10 @@ class Decided(msgspec.Struct, frozen=True, tag="decision"):
 
 
 class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
-    """A fragment has a new version. `merge` says whose work it contains. This one fact commits all
-    of its tiles.
+    """A fragment has a new version. `merge` says whose work it contains, and `stored` lists its
+    files.
+
+    The files only count once this fact is in the log, so all tiles of a version commit together.
     """
 
     merge: Merge
@@ -70,21 +80,23 @@ class NewVersion(msgspec.Struct, frozen=True, tag="merge"):
 
 
 class Folded(msgspec.Struct, frozen=True, tag="folded"):
-    """A snapshot has made a full copy of a version, so readers can skip earlier increments."""
+    """A snapshot has made a full copy of a version, so readers can skip the earlier increments."""
 
     stored: Stored
 
 
 class Chosen(msgspec.Struct, frozen=True, tag="chosen"):
-    """How the run merges. This depends on version 0, and is saved with its last fragment. If it
-    changes, the newest one holds.
+    """The run's settings for merging. If the log has several of these facts, the newest applies.
+
+    The settings depend on the initial weights, so they are saved with the last fragment's version
+    0.
     """
 
     merging: Merging
 
 
 class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
-    """Passes for this name are no longer valid if they were issued at or before this time."""
+    """Passes (credentials) for this name are invalid if they were issued at or before `at_ms`."""
 
     name: str
     at_ms: int
@@ -107,7 +119,10 @@ Fact = Begun | LaidOut | Decided | NewVersion | Folded | Chosen | Revoked | Move
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """What a run had used up by `at`, for `max_cost` and `max_hours`. Times count from 1970."""
+    """The money and time that a run had used by the time `at`, for `max_cost` and `max_hours`.
+
+    Times are in seconds since 1970.
+    """
 
     at: float
     cost: float
@@ -116,7 +131,10 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """An entry. `after` is the digest of the one before it. `epoch` counts the owners."""
+    """One file of the log.
+
+    `after` is the digest of the previous entry. `epoch` increases whenever a new owner takes over.
+    """
 
     after: str
     epoch: int
@@ -124,7 +142,7 @@ class Entry(msgspec.Struct, frozen=True):
     facts: tuple[Fact, ...] = ()
     format: int = FORMAT
     usage: Usage | None = None
-    """A syncer adds this to every entry. It isn't a fact, so that older readers can skip it."""
+    """A syncer adds this to every entry. It isn't a `Fact`, so that older readers can skip it."""
 
 
 def checked_name(run: str) -> str:
@@ -155,7 +173,10 @@ def seal(value: msgspec.Struct) -> tuple[str, bytes]:
 
 
 def unseal(name: str, body: bytes) -> tuple[str, bytes]:
-    """The digest and the JSON in a file. Raises LogDamaged or OtherVersion."""
+    """Verify a file that `seal` has made, and return its digest and its JSON.
+
+    Raises LogDamaged or OtherVersion.
+    """
     digest = body[:DIGEST_LENGTH].decode("ascii", "replace")
     text = body[DIGEST_LENGTH + 1 : -1]  # each of the two ends with a newline
     if hashlib.sha256(text).hexdigest() != digest or len(body) != DIGEST_LENGTH + len(text) + 2:

@@ -1,8 +1,9 @@
 """Tells runs of the same name apart, in a bucket or a shared folder.
 
-A run can be deleted and created again, while copies of its folder and its invites live on at other
-machines. They name the same place, so without a check they would read, take over or delete the new
-run. The store therefore holds the ID of its run, in a file that everybody may read.
+A run can be deleted and created again, while other machines still have copies of its old folder and
+invites. These point to the same store, so without a check, a command that uses them would read,
+take over or delete the new run. The store therefore holds the ID of its run, in a file that
+everybody may read.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def delete_run(place: str, run_id: str) -> None:
     if blobs.get(RUN_ID) is None:
         return  # it is deleted already, so whatever is there now isn't ours
     delete_stored(blobs, (name for name in blobs.names("") if name != RUN_ID))
-    delete_stored(blobs, [RUN_ID])  # last, since it keeps the name taken
+    delete_stored(blobs, [RUN_ID])  # last, so that no new run can reserve the store too early
     if not is_bucket(place):
         delete_own(Path(place), IN_STORE)  # the empty folders
 

@@ -1,4 +1,10 @@
-"""Reads a run: its newest snapshot, then all later entries. Doesn't change anything."""
+"""Reads a run's log: its newest snapshot, then all later entries. Doesn't change anything.
+
+A syncer calls `read_run` to resume a run, and commands such as `atoll export` call it while the
+syncer may be writing. The syncer deletes old entries after a snapshot, so a reader may find a gap.
+If a newer snapshot explains the gap, the reader starts over from there. Otherwise the log is
+damaged.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +38,12 @@ LOG = "log"
 
 
 class Trimmed(Exception):
-    """The next entries were deleted, because there is a newer snapshot. Restart from it."""
+    """The next entries were deleted because there is a newer snapshot. Restart from there."""
 
 
 @dataclass
 class Cursor:
-    """A position in the log: the last entry that was read, and its owner's `epoch`."""
+    """A position in the log: the `number`, `digest` and `epoch` of the last entry that was read."""
 
     blobs: Blobs
     number: int = 0
@@ -87,8 +93,11 @@ class Recovered:
     snapshot: Snapshot | None
     entries: list[Entry]
     end: Cursor
+    """The position after the last entry."""
     owners: tuple[int, ...]
-    """The first entry of each owner. These are never deleted."""
+    """The number of the first entry of each process that has owned the run. These are never
+    deleted.
+    """
     notes: tuple[str, ...] = ()
     """Warnings about damaged files that the reader worked around."""
 
@@ -104,7 +113,7 @@ class Recovered:
 
     @property
     def usage(self) -> Usage | None:
-        """What the run has used up. None if no syncer has recorded that yet."""
+        """The money and time that the run has used. None if no syncer has recorded that yet."""
         for entry in reversed(self.entries):
             if entry.usage is not None:
                 return entry.usage
@@ -141,6 +150,7 @@ def check_first_entry(blobs: Blobs) -> None:
 
 
 def _read(blobs: Blobs) -> Recovered:
+    """Make one attempt to read the run. Raises `Trimmed` if the caller should try again."""
     snapshot, damage = _newest_snapshot(blobs)
     end = Cursor(blobs)
     owners: tuple[int, ...] = ()
@@ -207,8 +217,10 @@ def has_begun(blobs: Blobs) -> bool:
 
 
 def is_being_written(blobs: Blobs, within_s: float) -> bool:
-    """Whether the log gets a new entry within this time. This needs no clock that agrees with the
-    syncer's. Raises LateListing if the store hides entries that exist.
+    """Whether the log gets a new entry within this time, which shows that a syncer is running.
+
+    This works even if our clock differs from the syncer's. Raises LateListing if the store's
+    listing hides entries that exist.
     """
     last = max(map(number_in, own_names(blobs, LOG)), default=0)
     until_s = time.monotonic() + within_s
@@ -222,7 +234,7 @@ def is_being_written(blobs: Blobs, within_s: float) -> bool:
 
 
 def read_run_in(root: Path | str, run: str, disk: Disk | None = None) -> tuple[Blobs, Recovered]:
-    """Read a run, without taking it over."""
+    """Open the store of the run `run` below `root`, and read its log without taking it over."""
     blobs = blobs_of(root, run, disk)
     try:
         return blobs, read_run(blobs)

@@ -1,12 +1,16 @@
-"""Deletes files that the run no longer needs.
+"""Decides which of a run's snapshots to keep, and deletes the files that are no longer needed.
 
-A restart reads the newest snapshot, or the one before it if that is damaged. The log and all
-`.step` files are therefore kept from the older of the two onwards. Older snapshots are deleted,
-except for some that the user can roll back to. These don't need the log.
+The syncer calls `remove_unneeded` after each snapshot, and `make_room` if the disk is full. It
+keeps:
 
-Among them are the last two with a full copy of the model. A snapshot without a full copy only
-lists earlier files, which nobody has read. If such a file is damaged, no more full copies can be
-made, and the last two are the only way back.
+* The two newest snapshots. A restart reads the newest, or the one before it if the newest is
+  damaged. The log and all increments (`.step` files) are therefore kept from the older of the two
+  onwards.
+* *Permanent* snapshots that the user can roll back to: the first after each milestone, such as 25%
+  of the run's length (its *budget*). These don't need the log.
+* The last two snapshots with a full copy of the model. Other snapshots only refer to earlier files,
+  without reading them. If such a file turns out to be damaged, no more full copies can be made, and
+  rolling back to one of these two is the only way to recover.
 """
 
 from __future__ import annotations
@@ -31,9 +35,10 @@ from atoll.tensors.sizes import DISK_SHARE
 KEEP_LAST = 2
 """How many of the newest snapshots to keep, along with the log from the oldest of them onwards."""
 FOLD_AT = 2
-"""A fragment gets a new full copy once its increments are this many times as large: after 15 rounds
-in int4. Adding them up for one late site then costs the mergers more than writing the copy. From a
-bucket the site downloads them instead, so there it pays as soon as they are larger.
+"""A fragment gets a new full copy once its increments together are this many times as large as the
+copy: after 15 rounds in int4. Adding them up for one late site then costs the mergers more than
+writing the copy. In a bucket, the site downloads the increments instead, so there a new copy pays
+as soon as they are larger than it.
 """
 
 
@@ -42,8 +47,10 @@ class Retention:
     """Which snapshots to keep: the newest, and permanent ones spread evenly over the budget."""
 
     num_permanent: int = 0
-    """How many to keep permanently. With 4, the first one after each quarter of the budget."""
+    """How many snapshots to keep permanently. With 4, the first after each quarter of the budget.
+    """
     budget: int = 1
+    """The run's length, in the unit of `Kept.spent`; 0 if it isn't known yet."""
 
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
@@ -63,7 +70,11 @@ class Retention:
         return tuple(snapshot for snapshot in snapshots if self.reason(snapshot, snapshots))
 
     def mark(self, spent_before: int, spent: int) -> str:
-        """The budget milestone just passed, such as "25%", if it calls for a permanent snapshot."""
+        """The milestone, such as "25%", that the run has reached between two amounts of spent
+        budget.
+
+        Empty if it has reached none. The first snapshot after a milestone is permanent.
+        """
         if not self.budget:  # the run's length isn't known yet
             return ""
         before = self.num_permanent * spent_before // self.budget
@@ -74,15 +85,17 @@ class Retention:
 def beyond_share(
     blobs: Blobs, kept: Sequence[Kept], chains: Mapping[int, Chain], free_bytes: int
 ) -> list[Kept]:
-    """The permanent snapshots that have to go, so that the others take at most `DISK_SHARE` of the
-    space that would be free without them: first those that a rollback has undone, then the oldest.
-    Files that the `chains` need don't count.
+    """The permanent snapshots to delete because they take too much disk space.
+
+    The remaining permanent snapshots take at most `DISK_SHARE` of the space that would be free
+    without any. Snapshots that a rollback has undone go first, then the oldest. Files that the
+    current model (`chains`) needs don't count.
     """
     needed, sizes = _file_sizes(chains), dict[str, int]()
-    totals: dict[Kept, int] = {}  # the bytes of each snapshot together with all better ones
+    totals: dict[Kept, int] = {}  # the bytes of each snapshot plus all that have priority over it
     marked = [candidate for candidate in kept if candidate.mark]
     for permanent in sorted(marked, key=lambda candidate: (candidate.is_undone, -candidate.entry)):
-        with suppress(StoreError):  # that mustn't prevent a new snapshot
+        with suppress(StoreError):  # an unreadable old snapshot mustn't prevent a new one
             snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
             if snapshot is not None:
                 sizes |= _file_sizes(snapshot.chains)
@@ -92,7 +105,7 @@ def beyond_share(
 
 
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
-    """The bytes of each version that the chains need. A spare is about as large as a tile."""
+    """The bytes of each version that the chains need, by name. Parity files count like tiles."""
     versions = [stored for chain in chains.values() for stored in chain.needed]
     return {
         version.name: version.num_bytes * len(version.files) // len(version.tiles)
@@ -148,13 +161,13 @@ def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]
 
 
 def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
-    """Free disk space: delete the model of the older snapshots that aren't permanent. Returns the
-    newest snapshot, with its shorter list of kept ones.
+    """Free disk space by deleting the model's files of the older snapshots that aren't permanent.
 
-    The snapshots themselves and the log are small, and stay: if the newest snapshot gets damaged,
-    a restart needs them, but not their model.
+    Returns the newest snapshot, with its list `kept` shortened. The snapshot files themselves and
+    the log are small, and stay: if the newest snapshot gets damaged, a restart needs them, but not
+    their model.
     """
-    # The last full copy is the way back after damage, and later snapshots need its files anyway.
+    # Keep the last full copy: recovering from damage needs it, and so do the later snapshots.
     with_full_copy = [candidate for candidate in newest.kept if candidate.is_full]
     spared = [newest.kept[-1], *with_full_copy[-1:]]
     kept = tuple(candidate for candidate in newest.kept if candidate.mark or candidate in spared)

@@ -1,8 +1,11 @@
-"""Rolls back to an older model: its values become the next version of each fragment.
+"""`atoll rollback`: returns a run to the model of an earlier snapshot.
 
-This way version numbers never decrease. Learners drop their unmerged work, and download the old
-values. The work that was undone no longer counts towards the budget. To write its log entry, a
-rollback takes over the run. A running syncer waits for it to finish, and then takes the run back.
+The old values are written as the *next* version of each fragment, so version numbers never
+decrease. Learners drop their unmerged work, and download that version. The work that was undone no
+longer counts towards the run's length.
+
+Only the run's owner may write the log, so a rollback takes over the run. A running syncer waits for
+the rollback to finish, and then takes the run back.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ from atoll.deleting import delete_stored
 from atoll.tensors.tiles import Tile
 
 ALIVE_S = 10.0
-"""A large model takes long to copy. An empty entry this often tells the syncer to keep waiting."""
+"""Copying a large model takes long. An empty log entry this often tells the syncer to keep waiting.
+"""
 
 
 def roll_back(blobs: Blobs, number: int) -> int:
@@ -39,7 +43,7 @@ def roll_back(blobs: Blobs, number: int) -> int:
     snapshot = read_snapshot(blobs, snapshot_name(number))
     if snapshot is None:
         raise RunNotFound(f"there is no snapshot {number}: `atoll export RUN --list` shows them")
-    torch.set_num_threads(1)  # beside training, its threads would mostly wait for each other
+    torch.set_num_threads(1)  # on a machine that is training, more threads would mostly wait
     writer = take_from_syncer(blobs, is_rollback=True)  # do this first: big models load slowly
     facts: list[NewVersion] = []
     try:
@@ -50,6 +54,7 @@ def roll_back(blobs: Blobs, number: int) -> int:
 
 
 def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
+    """Write the snapshot's values as each fragment's next version, and return the facts to log."""
     then = saved_state(snapshot)
     found = stored_model(read_run(blobs))
     assert found is not None, "a run with a snapshot has a layout"
@@ -81,7 +86,9 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
             )
             facts.append(NewVersion(merge, stored))
     except BaseException:
-        with suppress(StoreError):  # they may have filled the disk, and then the run would stall
+        with suppress(
+            StoreError
+        ):  # the new files may have filled the disk, and would stall the run
             delete_stored(blobs, written)
         raise
     return facts

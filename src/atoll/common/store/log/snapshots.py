@@ -1,4 +1,9 @@
-"""Snapshots: the state of a run after a given entry, so that readers can start there."""
+"""Snapshots: files with the whole state of a run after a given log entry.
+
+A reader starts at the newest snapshot instead of at the first entry, so older entries can be
+deleted (`retention.py`). A snapshot doesn't contain the model's values, but lists the files that
+have them. `atoll rollback` and `atoll export` can use any snapshot that is kept.
+"""
 
 from __future__ import annotations
 
@@ -17,30 +22,37 @@ SNAPSHOTS = "snap"
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """A kept snapshot. By then, `tokens` had been merged and `spent` of the budget used.
-
-    A `mark` such as "25%" means that it is the first snapshot after that share of the budget. It
-    stays for rollbacks, unless such snapshots take too much of the disk (`retention.py`).
-    """
+    """A summary of a snapshot that is kept."""
 
     entry: int
+    """The number of the last log entry that the snapshot covers."""
     tokens: int
+    """How many tokens had been merged by then."""
     spent: int
+    """How much of the run's budget (its length) had been used by then."""
     mark: str
+    """A milestone such as "25%", if this is the first snapshot after that share of the budget.
+
+    Such a snapshot stays for rollbacks, unless these take too much of the disk (`retention.py`).
+    """
     written_s: float = 0.0
     """When it was written, in seconds since 1970."""
     num_bytes: int = 0
     """The size of the model's files that it needs. Other snapshots may share them."""
     is_undone: bool = False
-    """The run was rolled back to an earlier snapshot."""
+    """Whether the run has since been rolled back to an earlier snapshot."""
     is_full: bool = False
-    """It has its own full copy of every fragment, so damage to earlier files can't hide in it."""
+    """Whether it has its own full copy of every fragment, and so doesn't depend on earlier files.
+    """
     free_bytes: int = sys.maxsize
     """The free disk space when it was written. A bucket has no limit."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """The state after `entry`, whose digest is `digest`. `core` is the syncer core's state."""
+    """A run's state after the log entry number `entry`, whose digest is `digest`.
+
+    `core` is the encoded state of the syncer's core, which `core_state.saved_state` reads.
+    """
 
     entry: int
     digest: str
@@ -50,7 +62,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     numbers: dict[str, Any]
     """The settings that can't change during a run: P, and how fragments are merged."""
     merging: Merging | None
-    """Stored here because version 0, which determined it, may have been deleted by now."""
+    """The settings for merging. They were derived from version 0, which may be deleted by now."""
     layout: dict[str, Any]
     chains: dict[int, Chain]
     """Each fragment's files. The mergers' state isn't stored: they rebuild it from increments."""
@@ -58,7 +70,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     kept: tuple[Kept, ...]
     """The snapshots that are kept, oldest first. The last is this one."""
     revoked: dict[str, int] = {}
-    """For each name, when its passes were revoked, in ms."""
+    """For each name, when its passes (credentials) were revoked, in milliseconds since 1970."""
     format: int = FORMAT
     usage: Usage | None = None
 

@@ -1,11 +1,19 @@
-"""Reads and writes the values of a version, one tile at a time.
+"""Reads and writes the model's values in a run's store, one tile at a time.
 
-Learners, followers, exports and mergers all read in this way, from a folder, a bucket or a merger's
-server, and so they all get the same bits. Each file is checked against its digest before use.
+A *tile* is a piece of a fragment of the model. A version of a tile is a full copy plus the
+*increments* since then; `chain.py` describes the files.
+
+    TileReader   reads and verifies a tile's files
+    Download     chooses the fewest bytes that bring a reader to the newest version
+    TileWriter   writes a new version's files
+
+Learners, followers, exports and the syncer's merger processes all read in this way, from a folder,
+a bucket or a merger's server, and so they all get the same bits. Each file is checked against its
+digest before use.
 
 The model's values exist only in the store, so one flipped bit there must not lose them. Each merger
-therefore adds a *spare* to the tiles that it writes for a version: the XOR of their files. If one
-of them is damaged or missing, the XOR of the spare and all the others is that file.
+therefore adds a parity file, the *spare*, to the tiles that it writes for a version: the XOR of
+their files. If one file is damaged or missing, it equals the XOR of the spare and all the others.
 """
 
 from __future__ import annotations
@@ -48,13 +56,13 @@ Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
 
 INCREMENTS_AT_ONCE = 8
-"""How many increments to add in one pass over a tile. In int4 they are as large as its values."""
+"""How many increments to add to a tile at once. Eight in int4 are as large as the tile in fp32."""
 
 log = logging.getLogger("atoll.store")
 
 
 class CopyDiffers(ValueError):
-    """A reader's own copy isn't what was published. It has to read a full copy."""
+    """A reader's own copy differs from the published version, so it has to read a full copy."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +88,7 @@ class TileReader:
         return TileFile.read(body, tile)
 
     def _restored(self, stored: Stored, tile: Tile) -> Body | None:
+        """Rebuild a tile's file from the spare and the merger's other tiles. None if that fails."""
         merger, spare = tile.owner(stored.num_spares), Spare()
         others = [
             other
@@ -97,10 +106,12 @@ class TileReader:
             codec = codec_in(bytes(spare.body[:HEADER_BYTES]))
         except ValueError:  # a second file is damaged
             return None
-        return spare.body[: file_bytes(codec, tile.size)]  # it is as long as the longest file
+        return spare.body[
+            : file_bytes(codec, tile.size)
+        ]  # the spare is as long as the longest file
 
     def values(self, chain: Chain, tile: Tile) -> Tensor:
-        """A tile's values in the newest version, zeros included."""
+        """A tile's values in the newest version, including the zeros that pad the tile."""
         full, *increments = chain.needed
         if tile.is_buffer and increments:
             return self.file(chain.newest, tile).values()
@@ -118,8 +129,10 @@ class TileReader:
         return (self.file(increment, tile) for increment in needed)
 
     def latest(self, chain: Chain, tile: Tile, is_served: bool, in_bf16: bool = False) -> Tensor:
-        """Like `values`. But if the files come from a merger, it adds up the increments for us.
-        With `in_bf16` it also rounds them, which halves the download.
+        """A tile's values in the newest version, with the smallest download.
+
+        If the files come from a merger (`is_served`), the merger adds up the increments for us.
+        With `in_bf16` it also rounds the values, which halves the download.
         """
         needs_work = in_bf16 or len(chain.needed) > 1
         if not (is_served and needs_work):
@@ -132,12 +145,17 @@ class TileReader:
 
 
 class Download:
-    """Collects the cheapest files that give a reader a fragment's newest version. Call `read` for
-    every tile, in any order and from any threads, and then `result`. Raises CopyDiffers.
+    """Collects the cheapest files that give a reader a fragment's newest version.
 
-    `base` is the version that the reader has. Without one, `own` may give the exact files of the
-    values that the reader began with: sites that load the same pretrained model needn't download
-    it. `kept` gets each tile as it arrives. Pass it again to resume, even with a newer chain.
+    Call `read` for every tile, in any order and from any threads, and then `result`. Raises
+    CopyDiffers.
+
+    * `base` is the version that the reader has, if any.
+    * `own` returns the reader's initial weights as tile files, and is only used without `base`.
+      Tiles that equal version 0 aren't downloaded, as when all sites load the same pretrained
+      model.
+    * `is_served` means that the files come from a merger, which can add up increments for us.
+    * `kept` receives each tile as it arrives. Pass it again to resume, even with a newer chain.
     """
 
     def __init__(
@@ -167,10 +185,10 @@ class Download:
             self._start_from(own())
 
     def _start_from(self, own: Sequence[TileFile]) -> None:
-        """Keep the reader's own tiles if they are those of version 0."""
+        """Reuse each of the reader's own tiles that equals the tile in version 0."""
         full, digests = self._chain.full, [tile_digest(file.body) for file in own]
-        # After a snapshot the chain no longer lists version 0. But only its true digests lead to
-        # the newest version's.
+        # After a snapshot, the chain no longer lists the digests of version 0. Then we assume ours:
+        # hashing them with the increments' gives the newest version's digest only if all are right.
         expected = full.tiles if full.version == 0 else digests
         first = Version(0, version_digest("", expected))
         if self._increments_after(first) is None:
@@ -180,7 +198,10 @@ class Download:
                 self._kept[number] = (first, TileUpdate(file))
 
     def _increments_after(self, start: Version) -> Sequence[Stored] | None:
-        """The increments up to the newest version. None if they are gone, or don't lead there."""
+        """The increments from `start` to the newest version.
+
+        None if they are no longer listed, or if the digests show that `start` isn't the run's.
+        """
         increments = self._chain.after(start.version)
         if increments is None:
             return None
@@ -190,8 +211,10 @@ class Download:
         return increments if digest == self._chain.newest.digest else None
 
     def _is_cheap(self, version: int) -> bool:
-        """Whether the increments from a version take fewer bytes than a full copy. A few always
-        count as cheaper: a merger would have to compute that copy.
+        """Whether the increments after `version` take fewer bytes than a full copy.
+
+        Up to `FEW_INCREMENTS` always count as cheaper, because a merger would have to compute that
+        copy.
         """
         increments = self._chain.after(version)
         if increments is None:
@@ -202,7 +225,11 @@ class Download:
         return num_bytes <= self._full_bytes(may_fold=self._is_served)
 
     def _full_bytes(self, may_fold: bool) -> int:
-        """The bytes for all values: as they are stored, or added up in one file for each tile."""
+        """The bytes to download without a base: the stored full copy and increments.
+
+        With `may_fold`, a merger may instead add these up into one fp32 file per tile, if that is
+        less.
+        """
         stored = sum(stored.num_bytes for stored in self._chain.needed)
         return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
 
@@ -212,6 +239,7 @@ class Download:
         self._kept[number] = (Version(self._chain.version, self._chain.newest.digest), update)
 
     def _update_of(self, reader: TileReader, tile: Tile) -> TileUpdate:
+        """Read the files that bring one tile to the newest version."""
         chain = self._chain
         start, update = self._kept.get(tile.number, (None, TileUpdate()))
         increments = None
@@ -228,7 +256,7 @@ class Download:
         return update.then(TileUpdate(increments=files))
 
     def result(self) -> Update:
-        """All tiles."""
+        """The update for the whole fragment. Every tile must have been read."""
         newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
         assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
         tiles = [found for _, found in kept]
@@ -238,7 +266,7 @@ class Download:
 
 
 class Spare:
-    """The XOR of some files. Shorter ones count as filled up with zeros."""
+    """A parity file: the XOR of several files. Shorter files are padded with zeros."""
 
     def __init__(self) -> None:
         self._raw = torch.zeros(0, dtype=torch.uint8)
@@ -286,13 +314,14 @@ class TileWriter:
         self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), tuple(varied))
 
     def _create(self, name: str, body: memoryview) -> None:
-        # After a part of the log was lost, the next owner uses the same names as the lost one.
+        # The name can be taken: if part of the log was lost, the next syncer reuses its file names.
         if not self._blobs.create(name, body) and self._blobs.get(name) != bytes(body):
             raise StoreError(f"{name} is left over from an earlier attempt: try again")
 
     def _note(
         self, tile: Tile, new: Measured, bit_sum: int = 0, varied: tuple[str, ...] = ()
     ) -> None:
+        """Record a written tile in `saved`, and add it to the spare."""
         digest = tile_digest(new.file.body)
         squares = 0.0 if tile.is_buffer else fsum(new.squares)
         saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), bit_sum, varied)
@@ -302,7 +331,7 @@ class TileWriter:
                 self.saved[tile.number] = saved  # last, since `finish` may follow at once
 
     def finish(self, merger: int) -> Saved:
-        """Write the spare, once all tiles are written."""
+        """Write the spare, and return what this merger has saved. Call this after the last tile."""
         if self.saved:
             self._create(spare_name(self._name, merger), self._spare.body)
         return sum(self.saved.values(), Saved())

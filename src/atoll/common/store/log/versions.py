@@ -1,4 +1,8 @@
-"""Reads from the log which files hold the model. It reads no values, so it is quick at any size."""
+"""Reads from a run's log which files hold the newest version of each fragment of the model.
+
+`stored_model` does this once, and `Following` keeps up with a growing log. Neither reads the values
+themselves (`values.py` does), so they are quick for a model of any size.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class StoredModel:
     chains: dict[int, Chain]
 
     def apply(self, facts: Iterable[Fact]) -> None:
-        """Bring the chains up to date."""
+        """Update the chains with these facts from the log."""
         for fact in facts:
             if isinstance(fact, NewVersion):
                 fragment = fact.merge.fragment
@@ -43,8 +47,9 @@ def stored_model(run: Recovered) -> StoredModel | None:
 
 
 class Following:
-    """Follows a run's model by reading its log, without asking the syncer. Raises
-    `RunNotFound` if there is no run, or no learner has joined it yet.
+    """Follows a run's model by reading its log, without asking the syncer. `model` has the result.
+
+    Raises `RunNotFound` if there is no run, or no learner has joined it yet.
     """
 
     def __init__(self, blobs: Blobs) -> None:
@@ -52,6 +57,7 @@ class Following:
         self._begin()
 
     def _begin(self) -> None:
+        """Read the run from its newest snapshot."""
         run = read_run(self._blobs)
         found = stored_model(run)
         if found is None:
@@ -59,8 +65,9 @@ class Following:
         self._end, self.model = run.end, found
 
     def reach(self, fragment: int, version: int) -> None:
-        """Read the log until it has this version, or to its end. If the version was announced, that
-        usually takes no listing.
+        """Read the log until `model` has this version of a fragment, or until the log ends.
+
+        If the syncer has announced the version, this usually doesn't need to list the store.
         """
         entries, chains = self._end.read_to_end(), self.model.chains
         try:

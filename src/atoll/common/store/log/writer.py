@@ -1,4 +1,9 @@
-"""Starts or takes over a run, and writes its log. The package's docstring says why this is safe."""
+"""Starts or takes over a run, and appends entries to its log.
+
+Only one process, the run's *owner*, may write the log. There is no separate lock: a process owns
+the run as long as it succeeds in creating the file with the next entry's number. If another process
+got there first, `Fenced` is raised. The package's docstring says why this is safe.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ COLLISION_S = 0.1
 
 
 class Writer:
-    """Adds entries, one after another. Only one thread may use it.
+    """Appends entries to a run's log, one after another. Only one thread may use it.
 
     If two entries were written at once and only the second succeeded, the log would have a gap.
     """
@@ -46,7 +51,7 @@ class Writer:
         self.owner = Owner(socket.gethostname(), os.getpid(), secrets.token_hex(8), is_rollback)
         self.epoch = end.epoch + 1
         self.owners = (*owners, end.number + 1)
-        """The first entry of each earlier owner, and of this one."""
+        """The number of the first entry of each earlier owner, and of this owner."""
         self.number = end.number
         """The number of the last entry."""
         self.digest = end.digest
@@ -73,7 +78,7 @@ class Writer:
 
 
 def begin_run(blobs: Blobs, run: str, numbers: dict[str, Any]) -> Writer:
-    """Write the first entry of a new run."""
+    """Write the first entry of a new run. `numbers` are the settings that can't change later."""
     writer = Writer(blobs, Cursor(blobs), owners=(), is_rollback=False)
     try:
         writer.append([Begun(run, numbers)])
@@ -98,8 +103,9 @@ def take_over(blobs: Blobs, run: Recovered, is_rollback: bool = False) -> Writer
 
 
 def take_from_syncer(blobs: Blobs, is_rollback: bool = False) -> Writer:
-    """Take over a run whose syncer may be running. The syncer may write the next entry first, so
-    try several times.
+    """Take over a run whose syncer may be running.
+
+    The syncer may write the next entry before we do, so this makes up to `TRIES` attempts.
     """
     for _ in range(TRIES):
         with suppress(Fenced):
