@@ -274,7 +274,7 @@ def files_for_rollbacks(blobs: Blobs) -> set[str]:
     snapshots = readable_snapshots(blobs)
     if not snapshots:
         return set()
-    permanent = {kept.entry for kept in snapshots[-1].kept if kept.mark}
+    permanent = {kept.entry for kept in snapshots[-1].kept if kept.milestone}
     files: set[str] = set()
     for snapshot in snapshots:
         if snapshot.entry in permanent:

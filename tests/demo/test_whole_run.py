@@ -185,7 +185,7 @@ def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
     with atoll("demo", str(file), "--dir", str(run_dir), "--json") as process:
         try:
             wait_until("there are snapshots", lambda: has_stepped(run_dir) and len(kept()) >= 3)
-            early = next(each for each in kept() if each.mark)
+            early = next(each for each in kept() if each.milestone)
             answer("rollback", str(run_dir), "--to", str(early.entry), "--json")
             wait_until("it merges again", has_moved_on)
             answer("down", "--only-stop", str(run_dir), "--json")

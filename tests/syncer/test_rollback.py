@@ -66,7 +66,7 @@ def test_rollback_makes_an_older_model_the_next_version(tmp_path: Path, budget: 
         client.leave()
     newest = read_run(blobs_of(tmp_path, RUN)).snapshot
     assert newest is not None
-    early = next(each.entry for each in newest.kept if each.mark)
+    early = next(each.entry for each in newest.kept if each.milestone)
     with serving(tmp_path, settings) as service:
         merger = merger_of(service.address.port)
         for _ in range(3):

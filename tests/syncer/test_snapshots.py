@@ -291,11 +291,12 @@ def test_snapshots_for_rollbacks_leave_most_of_the_disk_to_the_trainer(tmp_path:
         assert read_run(site.blobs).snapshot.kept[-1].free_bytes == 100_000, "for a next syncer"
         site.rounds(2)
         site.settle()
-        permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.mark]
+        permanent = [kept for kept in service.driver.snapshots.newest.kept if kept.milestone]
         assert before[0] not in permanent and 1 < len(permanent) < len(before)
         assert used_bytes() < roomy_bytes
         assert (
-            SNAPSHOT_DELETED.format(before[0].mark) in site.merger.client.http.status()["warnings"]
+            SNAPSHOT_DELETED.format(before[0].milestone)
+            in site.merger.client.http.status()["warnings"]
         )
     site.check(site.blobs)
 

@@ -44,9 +44,9 @@ def free_memory_bytes() -> int:
     found = memory_bytes()
     with suppress(OSError, LookupError, ValueError):
         if found < os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"):  # in a container
-            found -= _figures(CGROUP / "memory.stat")["anon"]
+            found -= _read_counters(CGROUP / "memory.stat")["anon"]
     with suppress(OSError, LookupError, ValueError):
-        found = min(found, 1024 * _figures(Path("/proc/meminfo"))["MemAvailable:"])
+        found = min(found, 1024 * _read_counters(Path("/proc/meminfo"))["MemAvailable:"])
     return found
 
 
@@ -61,6 +61,6 @@ def free_disk_bytes(path: Path) -> int:
     return shutil.disk_usage(nearest_existing(path)).free
 
 
-def _figures(path: Path) -> dict[str, int]:
+def _read_counters(path: Path) -> dict[str, int]:
     """Parse a file whose lines begin with a name and a number, such as /proc/meminfo."""
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}

@@ -29,7 +29,7 @@ from atoll.common.protocol.passes import Role
 from atoll.common.store import StoreError
 from atoll.common.store.log.identity import delete_run
 from atoll.common.store.log.reader import has_begun
-from atoll.common.store.places import something_in, store_at
+from atoll.common.store.places import any_name_in, store_at
 from atoll.common.watcher import (
     Poll,
     RefusedHereError,
@@ -450,7 +450,7 @@ class Teardown:
                     self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
         if invite is not None and invite.store and run.syncer_on not in run.left:
             delete_run(invite.store, invite.run_id)
-            found = something_in(store_at(invite.store))
+            found = any_name_in(store_at(invite.store))
             if found is not None:
                 self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {found}")
         if not run.left and run.folder.invite.exists():

@@ -153,7 +153,7 @@ class Snapshots:
             self._context.in_bucket and num_rounds >= KEPT_INCREMENTS and passed_s >= BUCKET_S
         )
         is_log_long = entry_id.entry >= self._last_entry + MAX_ENTRIES
-        passed_milestone = self._retention.mark(self._last_spent, state.spent) != ""
+        passed_milestone = self._retention.milestone(self._last_spent, state.spent) != ""
         was_rolled_back = state.spent < self._last_spent and not self.trouble
         return (
             has_many_merges
@@ -298,7 +298,7 @@ class Snapshots:
         """The snapshot with the list of those to keep, including itself."""
         retention, snapshot = self._retention, capture.snapshot
         chains = snapshot.chains
-        milestone = retention.mark(self._last_spent, capture.spent)
+        milestone = retention.milestone(self._last_spent, capture.spent)
         num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
         is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
@@ -306,7 +306,7 @@ class Snapshots:
             entry=snapshot.entry,
             tokens=capture.merged,
             spent=capture.spent,
-            mark=milestone,
+            milestone=milestone,
             written_s=time.time(),
             num_bytes=num_bytes,
             is_full=is_full,
@@ -322,8 +322,8 @@ class Snapshots:
         # counts as short if it was at the last snapshot too.
         free_bytes = max(recent.free_bytes for recent in [*before[-1:], kept])
         for given_up in beyond_share(self._blobs, before, chains, free_bytes):
-            self._warn(SNAPSHOT_DELETED.format(given_up.mark))
-            before[before.index(given_up)] = replace(given_up, mark="")
+            self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
+            before[before.index(given_up)] = replace(given_up, milestone="")
         return replace(snapshot, kept=retention.kept([*before, kept]))
 
     # ------------------------------------------------------------ on the control thread again

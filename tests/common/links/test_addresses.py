@@ -105,7 +105,7 @@ def test_transfers_follow_the_control_connection_to_the_next_address(
     ask(bulk)
     two[0].close()
     connect(2)
-    assert len(two[1].controls) == 1 and endpoint.where.place == 1
+    assert len(two[1].controls) == 1 and endpoint.where.index == 1
     lost = next(each for each in heard if isinstance(each, ev.LinkDown))
     assert lost.why == f"{endpoint.addresses[0]}: the connection was lost"
     ask(bulk)
@@ -151,12 +151,12 @@ def test_error_without_any_syncer_names_an_address(
 def test_broken_transfer_does_not_change_the_address_of_control() -> None:
     where = Destination()
     where.failed(0, 2)
-    assert where.place == 1
+    assert where.index == 1
     where.failed(0, 2)
-    assert where.place == 1, "somebody else has left there before"
+    assert where.index == 1, "somebody else has left there before"
     where.control_made(0)
     where.failed(0, 2)
     where.bulk_made(1)
-    assert where.place == 0
+    assert where.index == 0
     where.control_lost(0, 2)
-    assert where.place == 1
+    assert where.index == 1

@@ -117,7 +117,7 @@ def test_only_the_files_of_permanent_snapshots_are_left_out(growth: Any, tmp_pat
         10: Chain(stored(1, ALL), (stored(1, INCREMENT), stored(2, INCREMENT))),
         20: Chain(stored(3, ALL), (stored(4, INCREMENT),)),
     }
-    kept = (Kept(10, 0, 0, mark="10%"), Kept(20, 0, 0, mark=""))
+    kept = (Kept(10, 0, 0, milestone="10%"), Kept(20, 0, 0, milestone=""))
     for entry, chain in chains.items():
         write_snapshot(blobs, Snapshot(entry, "", 1, (), {}, None, {}, {0: chain}, b"", kept))
     blobs.create(snapshot_name(30), b"torn")

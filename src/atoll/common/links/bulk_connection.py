@@ -67,7 +67,7 @@ class _Opened(NamedTuple):
     client: http.client.HTTPConnection
     sock: socket.socket
     """The client's socket. `http.client` may drop its own reference before the answer is read."""
-    place: int
+    address_index: int
     """The address, as an index into `Endpoint.addresses`."""
 
 
@@ -93,7 +93,7 @@ class BulkConnection:
         may have closed the old one in the meantime.
         """
         opened = self._by_lane.get(request.lane)
-        if opened is not None and opened.place == self.endpoint.where.place:
+        if opened is not None and opened.address_index == self.endpoint.where.index:
             with suppress(LinkBrokenError):
                 return self._ask(request)
         self._close(request.lane)
@@ -134,7 +134,7 @@ class BulkConnection:
             body = _read(response, request)
         except _BROKEN as error:
             self._close(request.lane)
-            self.endpoint.where.failed(opened.place, len(self.endpoint.addresses))
+            self.endpoint.where.failed(opened.address_index, len(self.endpoint.addresses))
             raise LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}") from error
         finally:
             self.is_fetching = False
@@ -168,15 +168,15 @@ class BulkConnection:
     def _open(self, lane: int | None) -> _Opened:
         """Connect for a lane, trying each address in turn. Raises LinkBrokenError if all fail."""
         addresses, where = self.endpoint.addresses, self.endpoint.where
-        first = where.place
+        first = where.index
         trouble = ""
         num_wrong_servers = 0
         for turn in range(len(addresses)):
-            place = (first + turn) % len(addresses)
+            index = (first + turn) % len(addresses)
             try:
-                connection = _connection(self.endpoint, addresses[place], lane)
+                connection = _connection(self.endpoint, addresses[index], lane)
             except _BROKEN as error:
-                trouble = f"{addresses[place]}: {describe_failure(error)}"
+                trouble = f"{addresses[index]}: {describe_failure(error)}"
                 if isinstance(error, ssl.SSLCertVerificationError):
                     num_wrong_servers += 1
                 continue
@@ -184,12 +184,12 @@ class BulkConnection:
             connection.sock.settimeout(self.endpoint.stall_s)
             ask_for_bbr(connection.sock)
             set_tcp_option(connection.sock, "TCP_NOTSENT_LOWAT", UNSENT_BYTES)
-            self._by_lane[lane] = _Opened(connection, connection.sock, place)
-            where.bulk_made(place)
-            if where.place == place:
+            self._by_lane[lane] = _Opened(connection, connection.sock, index)
+            where.bulk_made(index)
+            if where.index == index:
                 return self._by_lane[lane]
             self._close(lane)  # the control connection is at another address, so this is a standby
-            trouble = f"{addresses[place]}: the syncer is now at {addresses[where.place]}"
+            trouble = f"{addresses[index]}: the syncer is now at {addresses[where.index]}"
         # Retrying is pointless only if every address has a server with the wrong certificate.
         raise LinkBrokenError(trouble, retryable=num_wrong_servers < len(addresses))
 

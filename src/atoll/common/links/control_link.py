@@ -116,23 +116,23 @@ class ControlLink:
             if is_new_round:
                 pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
             num_failed += 1  # until this attempt succeeds
-            place = where.place
+            index = where.index
             self._unanswered_s = math.inf
             try:
-                with self._open(addresses[place]) as connection:
+                with self._open(addresses[index]) as connection:
                     pause_s, num_failed = FIRST_PAUSE_S, 0
-                    where.control_made(place)
+                    where.control_made(index)
                     self._serve(connection)
             except (OSError, WebSocketException, EOFError) as error:
                 if isinstance(error, InvalidStatus) and error.response.status_code == 403:
                     self._tell(refusal_in(403, bytes(error.response.body or b"")))
                     continue
-                where.control_lost(place, len(addresses))
+                where.control_lost(index, len(addresses))
                 is_mute = time.monotonic() > self._unanswered_s + PING_S / len(addresses)
                 # Only the text of the library's error says which step has timed out.
                 is_mute |= isinstance(error, TimeoutError) and "handshake" in str(error)
                 why = MUTE if is_mute else _reason(error)
-                self._tell(ev.LinkDown(f"{addresses[place]}: {why}", is_mute))
+                self._tell(ev.LinkDown(f"{addresses[index]}: {why}", is_mute))
 
     def _serve(self, connection: ClientConnection) -> None:
         """Pass incoming frames to `tell` until the connection is lost."""

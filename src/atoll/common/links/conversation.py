@@ -67,7 +67,7 @@ class Conversation:
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
-        self.place = Postbox(folder_of(endpoint.pass_), endpoint.learner, secrets.token_hex(8))
+        self.postbox = Postbox(folder_of(endpoint.pass_), endpoint.learner, secrets.token_hex(8))
         self._changed = threading.Condition()
         self._tell = tell
         self._numbers = itertools.count(1)
@@ -201,7 +201,7 @@ class Conversation:
         """The writing thread: write each letter when it is due, up to the last letter."""
         is_checked = False
         for number in itertools.count(1):
-            letter, name = self._next_letter(), self.place.letter(number)
+            letter, name = self._next_letter(), self.postbox.letter(number)
             try:
                 if not is_checked:  # another run's syncer couldn't sign a refusal that we accept
                     check_run(self.store(), self.endpoint.run_id)
@@ -240,7 +240,7 @@ class Conversation:
                 self._changed.wait_for(lambda: self._is_waiting or self._is_closing)
                 if self._is_closing:
                     return
-            name = self.place.reply(self._heard + 1)
+            name = self.postbox.reply(self._heard + 1)
             try:
                 body = self.store().get(name)
             except StoreError as error:

@@ -39,35 +39,35 @@ class Destination:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self.place = 0
+        self.index = 0
         """The address to try first."""
         self._has_control = False
 
-    def control_made(self, place: int) -> None:
+    def control_made(self, index: int) -> None:
         """Record that the control connection is up here. The address stays until `control_lost`."""
         with self._lock:
-            self.place, self._has_control = place, True
+            self.index, self._has_control = index, True
 
-    def control_lost(self, place: int, num_places: int) -> None:
+    def control_lost(self, index: int, num_addresses: int) -> None:
         """Record that the control connection to this address was lost, or couldn't be made."""
         with self._lock:
             self._has_control = False
-        self.failed(place, num_places)
+        self.failed(index, num_addresses)
 
-    def bulk_made(self, place: int) -> None:
+    def bulk_made(self, index: int) -> None:
         """Record that a `BulkConnection` to this address succeeded."""
         with self._lock:
             if not self._has_control:
-                self.place = place
+                self.index = index
 
-    def failed(self, place: int, num_places: int) -> None:
+    def failed(self, index: int, num_addresses: int) -> None:
         """Record that this address failed, so that the next address is tried first.
 
         Nothing changes if there is a control connection, or another thread has moved on already.
         """
         with self._lock:
-            if self.place == place and not self._has_control:
-                self.place = (place + 1) % num_places
+            if self.index == index and not self._has_control:
+                self.index = (index + 1) % num_addresses
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -53,7 +53,7 @@ class NetworkTransport(Transport):
         path = self.endpoint.path(name, lane)
         request = Request("GET", path, lane=lane, max_bytes=max_bytes, allocate=allocate)
         try:
-            return _ask_again(connection, request) or buffer
+            return _ask_with_retries(connection, request) or buffer
         except RefusedError as refused:
             if refused.status != HTTPStatus.GONE:
                 raise
@@ -65,10 +65,10 @@ class NetworkTransport(Transport):
         `at_least` isn't needed, because the syncer always knows its newest version.
         """
         path = self.endpoint.path(f"{FRAGMENT.format(fragment=fragment)}?base={base}")
-        return decoded(_ask_again(connection, Request("GET", path)), Chain)
+        return decoded(_ask_with_retries(connection, Request("GET", path)), Chain)
 
 
-def _ask_again(connection: Connection, request: Request) -> bytes:
+def _ask_with_retries(connection: Connection, request: Request) -> bytes:
     """Send a request, and retry if the connection breaks."""
     for _ in range(TRIES - 1):
         with suppress(LinkBrokenError):

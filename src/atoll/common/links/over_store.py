@@ -22,7 +22,7 @@ from atoll.common.protocol.constants import upload_name
 from atoll.common.store import DiskFailed, StoreError
 from atoll.common.store.interface import Blobs, Body
 from atoll.common.store.log.chain import Chain
-from atoll.common.store.log.versions import Following
+from atoll.common.store.log.versions import LogFollower
 from atoll.tensors import Layout
 
 
@@ -59,7 +59,7 @@ class StoreTransport(Transport):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._talk = Conversation(self.endpoint, self.tell)
-        self._log: Following | None = None
+        self._log: LogFollower | None = None
         self._log_lock = threading.Lock()
 
     def connect(self) -> StoreConnection:
@@ -81,17 +81,17 @@ class StoreTransport(Transport):
     def layout(self) -> Layout:
         """How the run's model is split into fragments, according to its log. Raises StoreError."""
         with self._log_lock:
-            return self._following().model.layout
+            return self._log_follower().model.layout
 
-    def _following(self) -> Following:
+    def _log_follower(self) -> LogFollower:
         """The reader of the run's log, created on first use. The caller must hold `_log_lock`."""
-        self._log = self._log or Following(self.store())
+        self._log = self._log or LogFollower(self.store())
         return self._log
 
     def put(self, connection: Connection, place: str, tile: int, body: Body, lane: int) -> None:
         """Write one tile to this learner's upload folder."""
         self.up_limit.take(len(body))
-        name = upload_name(self._talk.place.folder, self.endpoint.learner, place, tile)
+        name = upload_name(self._talk.postbox.folder, self.endpoint.learner, place, tile)
         with _as_link_errors():
             self.store().create(name, body)
 
@@ -105,8 +105,8 @@ class StoreTransport(Transport):
     def chain(self, connection: Connection, fragment: int, base: int, at_least: int) -> Chain:
         """Read the run's log up to version `at_least` of a fragment, and return its files."""
         with self._log_lock, _as_link_errors():
-            self._following().reach(fragment, at_least)
-            chain = self._following().model.chains.get(fragment)
+            self._log_follower().reach(fragment, at_least)
+            chain = self._log_follower().model.chains.get(fragment)
         if chain is None:
             raise LinkBrokenError(f"version 0 of fragment {fragment} isn't in the store yet")
         return chain

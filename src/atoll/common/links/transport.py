@@ -193,7 +193,7 @@ class Transport(ABC):
         layout = upload.layout
 
         def send(connection: Connection, tile: int) -> None:
-            _check(wanted)
+            _raise_unless(wanted)
             lane = layout.tiles[upload.fragment][tile].owner(layout.num_lanes)
             body = upload.body(tile)
 
@@ -212,7 +212,7 @@ class Transport(ABC):
         path = self.endpoint.path(f"{upload.place}/{COMMIT}")
         request = Request("POST", path, upload.commit())
         while True:
-            _check(wanted)
+            _raise_unless(wanted)
             answer = decoded(own.ask(request), Committed)
             if not answer.is_reading:
                 return [tile for tile in answer.missing if tile in upload.digests]
@@ -315,7 +315,7 @@ def _shows_speed(tiles: Sequence[Tile], number: int) -> bool:
     return 2 * tiles[number].size >= max(tile.size for tile in tiles)
 
 
-def _check(wanted: Callable[[], bool]) -> None:
+def _raise_unless(wanted: Callable[[], bool]) -> None:
     if not wanted():
         raise GivenUpError("this pseudo-gradient isn't needed any more")
 

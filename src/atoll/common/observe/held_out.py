@@ -39,11 +39,13 @@ class HeldOutWatch:
         """
         for name, learner in status["learners"].items():
             metrics = learner["figures"]
-            for loss in [metrics[key] for key in HELD_OUT if key in metrics][:1]:
-                best = self._best[name] = min(loss, self._best.get(name, loss))
-                if is_ruined(loss, best):
-                    risen = f"the held-out loss at {name} has risen from {best:.3g} to {loss:.3g}"
-                    self._risen.setdefault(name, f"{risen}. {ADVICE}")
-                else:
-                    self._risen.pop(name, None)
+            loss = next((metrics[key] for key in HELD_OUT if key in metrics), None)
+            if loss is None:
+                continue
+            best = self._best[name] = min(loss, self._best.get(name, loss))
+            if is_ruined(loss, best):
+                risen = f"the held-out loss at {name} has risen from {best:.3g} to {loss:.3g}"
+                self._risen.setdefault(name, f"{risen}. {ADVICE}")
+            else:
+                self._risen.pop(name, None)
         return list(self._risen.values())[:1]

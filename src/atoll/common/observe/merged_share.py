@@ -29,11 +29,11 @@ LOW_SHARE, ENOUGH_SHARE = 0.5, 0.6
 """A site is behind once its share falls below `LOW_SHARE`, and until it reaches `ENOUGH_SHARE`.
 With a single threshold, the verdict would flap.
 """
-MAX_SAMPLES = 100
+MAX_READINGS = 100
 """The most readings to keep for one site's window. The status may be computed far more often."""
 
 
-class _Sample(NamedTuple):
+class _Reading(NamedTuple):
     """A site's counters at the time `at_s`. `in_model` is how many of its `tokens` were merged."""
 
     at_s: float
@@ -47,7 +47,7 @@ class MergedShares:
 
     def __init__(self) -> None:
         self._sync_interval = 1
-        self._samples: dict[tuple[str, int], deque[_Sample]] = {}
+        self._readings: dict[tuple[str, int], deque[_Reading]] = {}
         """The readings by learner and incarnation, since a learner's counts restart when it
         rejoins.
         """
@@ -58,37 +58,37 @@ class MergedShares:
     ) -> dict[str, Reason]:
         """The sites that are behind, each with its share. `sync_interval` is in steps."""
         self._sync_interval = sync_interval
-        before, self._samples = self._samples, {}
+        before, self._readings = self._readings, {}
         was_behind, self._behind = self._behind, {}
         for name, learner in learners.items():
             if learner["state"] == AWAY or not learner["step"]:
                 continue
             life = (name, learner["incarnation"])
-            samples = self._samples[life] = before.get(life, deque())
-            now = _Sample(now_s, learner["step"], learner["tokens"], learner["in_model"])
-            self._add(samples, now)
-            then = samples[0]
+            readings = self._readings[life] = before.get(life, deque())
+            now = _Reading(now_s, learner["step"], learner["tokens"], learner["in_model"])
+            self._add(readings, now)
+            then = readings[0]
             if self._is_below(ENOUGH_SHARE if name in was_behind else LOW_SHARE, then, now):
                 share = (now.in_model - then.in_model) / (now.tokens - then.tokens)
                 self._behind[name] = Reason(UNMERGED, f"{share:.0%}")
         return self._behind
 
-    def _add(self, samples: deque[_Sample], now: _Sample) -> None:
+    def _add(self, readings: deque[_Reading], now: _Reading) -> None:
         """Add a reading unless the last one is very recent, and drop readings before the window."""
-        if not samples or self._windows_between(samples[-1], now) >= 1 / MAX_SAMPLES:
-            samples.append(now)
-        while len(samples) > 1 and self._windows_between(samples[1], now) >= 1:
-            samples.popleft()
+        if not readings or self._windows_between(readings[-1], now) >= 1 / MAX_READINGS:
+            readings.append(now)
+        while len(readings) > 1 and self._windows_between(readings[1], now) >= 1:
+            readings.popleft()
 
-    def _windows_between(self, then: _Sample, now: _Sample) -> float:
+    def _windows_between(self, then: _Reading, now: _Reading) -> float:
         """The distance between two readings, in windows: by steps or by time, whichever is less."""
         by_steps = (now.step - then.step) / (WINDOW_INTERVALS * self._sync_interval)
         return min(by_steps, (now.at_s - then.at_s) / WINDOW_S)
 
-    def _is_below(self, share: float, then: _Sample, now: _Sample) -> bool:
+    def _is_below(self, share: float, then: _Reading, now: _Reading) -> bool:
         """Whether less than `share` of the tokens that are no longer in flight were merged."""
-        num_steps, num_on_their_way = now.step - then.step, NEW_INTERVALS * self._sync_interval
-        if num_steps <= num_on_their_way or now.at_s < then.at_s + UNMERGED_S:
+        num_steps, num_in_flight = now.step - then.step, NEW_INTERVALS * self._sync_interval
+        if num_steps <= num_in_flight or now.at_s < then.at_s + UNMERGED_S:
             return False
-        due_tokens = (now.tokens - then.tokens) * (num_steps - num_on_their_way) / num_steps
+        due_tokens = (now.tokens - then.tokens) * (num_steps - num_in_flight) / num_steps
         return now.in_model - then.in_model < share * due_tokens

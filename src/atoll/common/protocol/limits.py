@@ -31,7 +31,7 @@ Limit = Callable[[Any], object]
 """A check of one value. It returns something truthy if the value is allowed."""
 
 
-def _from(least: float, most: float) -> Limit:
+def _between(least: float, most: float) -> Limit:
     return lambda value: least <= value <= most
 
 
@@ -44,7 +44,7 @@ def metric_name(name: str) -> str:
     return "_".join(re.findall(r"[A-Za-z0-9_./-]+", name))[-64:] or "_"
 
 
-_is_finite = _from(-sys.float_info.max, sys.float_info.max)
+_is_finite = _between(-sys.float_info.max, sys.float_info.max)
 
 
 def _are_metrics(value: dict[str, float]) -> bool:
@@ -63,26 +63,26 @@ _COUNTS = (
 )
 """The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {
-    **dict.fromkeys(_COUNTS.split(), _from(0, LARGEST)),
-    "merged_in": _from(-1, LARGEST),
-    **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _from(0, 1e18)),
+    **dict.fromkeys(_COUNTS.split(), _between(0, LARGEST)),
+    "merged_in": _between(-1, LARGEST),
+    **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _between(0, 1e18)),
     **dict.fromkeys(
-        ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _from(0, 1e18)
+        ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _between(0, 1e18)
     ),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),
     **dict.fromkeys(("guesses", "files", "advice"), _text(LONGEST_REMARK)),
-    **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _from(0, 1)),
+    **dict.fromkeys(("done", "step_share", "start", "stop", "beta2_power"), _between(0, 1)),
     **dict.fromkeys(("id", "declared_as"), _text(0)),  # only the syncer fills in a `Dataset`
     "learner": is_name,
     "problem": _text(LONGEST_PROBLEM),
     **dict.fromkeys(("code", "phase", "refused", "troubles", "source"), _CODE.fullmatch),
     **dict.fromkeys(("coding", "training", "order", "optimizer"), _CODE.fullmatch),
-    "rate_factor": _from(1 / LARGEST_FACTOR, LARGEST_FACTOR),
-    "momentum_power": _from(1, 2 * LARGEST_FACTOR),
+    "rate_factor": _between(1 / LARGEST_FACTOR, LARGEST_FACTOR),
+    "momentum_power": _between(1, 2 * LARGEST_FACTOR),
     **dict.fromkeys(("batch", "reading", "checksum"), _CODE.fullmatch),
-    "accumulation": _from(1, LARGEST),
-    "division": _from(1, LARGEST_FACTOR**2),
+    "accumulation": _between(1, LARGEST),
+    "division": _between(1, LARGEST_FACTOR**2),
     "metrics": _are_metrics,
 }
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}

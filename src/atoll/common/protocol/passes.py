@@ -27,7 +27,7 @@ SECRET_BYTES = 32
 MASK = "********"
 ANYBODY = "*"
 _LABEL = "atoll pass 1: "
-_LOOKS = "looks"
+_WATCH_ONLY = "looks"
 """The word that is added to the text of a watch-only pass."""
 _SCHEME = "Bearer "
 _SECRET = re.compile(r"^[A-Za-z0-9_-]{43}\Z")
@@ -129,12 +129,12 @@ class Pass:
         """A pass that only allows watching, and can be given to others."""
         if self.is_watch_only:
             return self
-        return replace(self, is_watch_only=True, seal=_seal(self.seal, _LOOKS))
+        return replace(self, is_watch_only=True, seal=_seal(self.seal, _WATCH_ONLY))
 
     @property
     def claim(self) -> str:
         """The pass without its seal."""
-        return f"{_terms(self)}.{_LOOKS}" if self.is_watch_only else _terms(self)
+        return f"{_terms(self)}.{_WATCH_ONLY}" if self.is_watch_only else _terms(self)
 
     @property
     def text(self) -> str:
@@ -174,9 +174,9 @@ def read_pass(text: str) -> Pass:
     found = _PASS.match(text)
     if found is None:
         raise AccessError("its pass is incomplete: copy the invite again")
-    name, role, issued, ends, tokens, learners, looks, seal = found.groups()
+    name, role, issued, ends, tokens, learners, watch_only, seal = found.groups()
     numbers = (int(issued), int(ends), int(tokens), int(learners))
-    return Pass(name, Role[role.upper()], *numbers, seal, bool(looks))
+    return Pass(name, Role[role.upper()], *numbers, seal, bool(watch_only))
 
 
 def claimed(claim: str, secret: Secret) -> Pass | None:
@@ -189,7 +189,7 @@ def claimed(claim: str, secret: Secret) -> Pass | None:
         return None
     found = read_pass(with_dummy_seal)
     seal = _seal(secret.reveal(), _LABEL + _terms(found))
-    return replace(found, seal=_seal(seal, _LOOKS) if found.is_watch_only else seal)
+    return replace(found, seal=_seal(seal, _WATCH_ONLY) if found.is_watch_only else seal)
 
 
 def presented(header: str, secret: Secret) -> Pass | None:

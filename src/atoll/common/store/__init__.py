@@ -96,11 +96,11 @@ class BucketFailed(StoreError):
             why = "there is no such bucket: create it, or check its name and the endpoint"
             self.retryable = False
         else:
-            why = _passing_failure(said)
+            why = _temporary_failure(said)
         super().__init__(f"{address}: {why}")
 
 
-def _passing_failure(said: str) -> str:
+def _temporary_failure(said: str) -> str:
     """Summarize obstore's long message about a temporary failure."""
     answer = re.search(r"status code: (\d+[A-Za-z ]*)(?:.*?<Code>(\w+)<)?", said)
     if answer:

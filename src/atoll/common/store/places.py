@@ -48,7 +48,7 @@ def store_at(address: str, disk: Disk | None = None) -> Blobs:
     return BucketBlobs(address) if is_bucket(address) else FolderBlobs(Path(address), disk)
 
 
-def something_in(blobs: Blobs) -> str | None:
+def any_name_in(blobs: Blobs) -> str | None:
     """The name of any one file in a store; None if the store is empty.
 
     In a folder, links and subfolders count too.

@@ -25,7 +25,7 @@ def test_newest_snapshots_and_one_per_share_of_the_budget_are_kept() -> None:
     kept: tuple[Kept, ...] = ()
     for entry, spent in enumerate([40, 90, 130, 170, 210, 250, 290], start=1):
         before = kept[-1].spent if kept else 0
-        kept = keep.kept([*kept, Kept(entry, 9 * spent, spent, keep.mark(before, spent))])
+        kept = keep.kept([*kept, Kept(entry, 9 * spent, spent, keep.milestone(before, spent))])
     assert [each.spent for each in kept] == [130, 210, 250, 290]
     assert keep.reason(kept[0], kept) == "the first after 25% of the budget"
 

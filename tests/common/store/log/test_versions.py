@@ -34,7 +34,7 @@ from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.retention import remove_unneeded
 from atoll.common.store.log.snapshots import Kept, Snapshot, snapshot_name, write_snapshot
 from atoll.common.store.log.values import write_full
-from atoll.common.store.log.versions import Following, stored_model
+from atoll.common.store.log.versions import LogFollower, stored_model
 from atoll.common.store.log.writer import begin_run
 from atoll.core.effects import Merge
 from atoll.launcher.sent_model import tile_values
@@ -265,7 +265,7 @@ def test_damaged_snapshot_is_replaced_by_the_one_before(start: Start) -> None:
 
 def test_follower_catches_up_after_the_entries_it_missed_were_deleted(start: Start) -> None:
     run = start()
-    following, first = Following(run.blobs), run.merge().snapshot()
+    following, first = LogFollower(run.blobs), run.merge().snapshot()
     run.merge().snapshot(first.kept)
     following.reach(0, run.merge().chain.version)
     assert following.model.chains[0] == run.chain
@@ -275,7 +275,7 @@ def test_follower_does_not_skip_a_version_that_it_once_failed_to_read(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = start()
-    following, get = Following(run.blobs), run.blobs.get
+    following, get = LogFollower(run.blobs), run.blobs.get
     run.merge(3)
 
     def flaky(name: str) -> bytes | None:

@@ -265,9 +265,8 @@ class History:
         After a syncer restart, all learners are away. That doesn't mean that they were lost,
         so there is no event for it. What they did while there was no syncer is unknown.
         """
-        known_at = self.past.at
         if is_restarted:
-            silent_at = round(known_at + 0.001, 3)
+            silent_at = round(self.past.at + 0.001, 3)
             self.past.changes += [Activity(silent_at, name, GONE) for name in self._doing]
         before = self.past.status.get("learners", {})
         for name in sorted({*self._doing, *learners}):
@@ -288,16 +287,7 @@ class History:
             if was == GONE:
                 self._add_event(now, "joined", name, "joined")
             elif was != AWAY and (doing == AWAY or is_new_life):
-                at = known_at if is_restarted else now
-                if was == BUSY and not is_restarted:  # it had stopped before the syncer noticed
-                    pauses = (
-                        change.at for change in self.past.changes if change[1:] == (name, BUSY)
-                    )
-                    at = max(pauses, default=now)
-                self.past.lost.setdefault(name, lost_of(known, at, not is_restarted))
-                if not is_restarted:
-                    silent = f" {now - at:.0f} s after its last step" if now >= at + 1 else ""
-                    self._add_event(now, "lost", name, f"was lost{silent}")
+                self._note_lost(now, name, known, was == BUSY, is_restarted)
             replaced = learner["in_place_of"]
             if replaced and replaced != known.get("in_place_of"):
                 self._add_event(now, "joined", name, f"replaces {replaced}")
@@ -306,6 +296,21 @@ class History:
                 lost = self.past.lost.pop(name, None)
                 if lost and (lost.is_told or lost.incarnation != learner["incarnation"]):
                     self._add_event(now, "healed", name, _healed(lost, learner, now))
+
+    def _note_lost(
+        self, now: float, name: str, known: LearnerStatus, was_busy: bool, is_restarted: bool
+    ) -> None:
+        """Record that a learner is away or has restarted. `known` is its previous status."""
+        if is_restarted:  # no event: the learner may only have lost its connection
+            self.past.lost.setdefault(name, lost_of(known, self.past.at, is_told=False))
+            return
+        at = now
+        if was_busy:  # it had stopped taking steps before the syncer noticed
+            pauses = (change.at for change in self.past.changes if change[1:] == (name, BUSY))
+            at = max(pauses, default=now)
+        self.past.lost.setdefault(name, lost_of(known, at, is_told=True))
+        silent = f" {now - at:.0f} s after its last step" if now >= at + 1 else ""
+        self._add_event(now, "lost", name, f"was lost{silent}")
 
     def _count_bytes(self, name: str, before: LearnerStatus, now: LearnerStatus) -> None:
         """Add a learner's new bytes to its total. The counters restart at 0 on each connection."""

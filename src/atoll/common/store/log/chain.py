@@ -163,7 +163,8 @@ class Chain(msgspec.Struct, frozen=True):
         For a small model, the list of files would otherwise be larger than the files to download.
         """
         increments = self.after(max(0, base))  # a reader's own weights may be version 0
-        if increments is None or len(increments) > FEW_INCREMENTS:  # it may read the full copy
+        may_read_full_copy = increments is None or len(increments) > FEW_INCREMENTS
+        if may_read_full_copy:  # then it also needs the increments after that copy
             increments = max(increments or (), self.needed[1:], key=len)
         return Chain(replace(self.full, varied=()), increments or self.increments[-1:])
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import OtherRun, RunExists
-from atoll.common.store.places import is_bucket, something_in, store_at
+from atoll.common.store.places import any_name_in, is_bucket, store_at
 from atoll.deleting import IN_STORE, delete_own, delete_stored
 
 RUN_ID = "run-id"
@@ -20,7 +20,7 @@ RUN_ID = "run-id"
 
 def reserve(blobs: Blobs, run_id: str, place: str) -> None:
     """Reserve an empty store for a run. It is safe to repeat this. Raises RunExists."""
-    found = something_in(blobs)
+    found = any_name_in(blobs)
     if found is not None and blobs.get(RUN_ID) is None:
         raise RunExists(
             f"{place} isn't empty (it has {found}), and a run needs a folder of its own: move your "

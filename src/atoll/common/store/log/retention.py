@@ -55,8 +55,8 @@ class Retention:
     def reason(self, kept: Kept, among: Sequence[Kept]) -> str:
         """Why a snapshot is kept. Empty if it isn't. `among` lists all snapshots, oldest first."""
         with_full_copy = [other for other in among if other.is_full]
-        if kept.mark:
-            why = f"the first after {kept.mark} of the budget"
+        if kept.milestone:
+            why = f"the first after {kept.milestone} of the budget"
         elif kept in among[-KEEP_LAST:]:
             why = "among the newest"
         elif kept in with_full_copy[-KEEP_LAST:]:
@@ -69,7 +69,7 @@ class Retention:
         """Which of these snapshots to keep, oldest first."""
         return tuple(snapshot for snapshot in snapshots if self.reason(snapshot, snapshots))
 
-    def mark(self, spent_before: int, spent: int) -> str:
+    def milestone(self, spent_before: int, spent: int) -> str:
         """The milestone, such as "25%", that the run has reached between two amounts of spent
         budget.
 
@@ -93,8 +93,10 @@ def beyond_share(
     """
     needed, sizes = _file_sizes(chains), dict[str, int]()
     totals: dict[Kept, int] = {}  # the bytes of each snapshot plus all that have priority over it
-    marked = [candidate for candidate in kept if candidate.mark]
-    for permanent in sorted(marked, key=lambda candidate: (candidate.is_undone, -candidate.entry)):
+    with_milestone = [candidate for candidate in kept if candidate.milestone]
+    for permanent in sorted(
+        with_milestone, key=lambda candidate: (candidate.is_undone, -candidate.entry)
+    ):
         with suppress(StoreError):  # an unreadable old snapshot mustn't prevent a new one
             snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
             if snapshot is not None:
@@ -170,7 +172,9 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
     # Keep the last full copy: recovering from damage needs it, and so do the later snapshots.
     with_full_copy = [candidate for candidate in newest.kept if candidate.is_full]
     spared = [newest.kept[-1], *with_full_copy[-1:]]
-    kept = tuple(candidate for candidate in newest.kept if candidate.mark or candidate in spared)
+    kept = tuple(
+        candidate for candidate in newest.kept if candidate.milestone or candidate in spared
+    )
     newest = msgspec.structs.replace(newest, kept=kept)
     delete_stored(blobs, _old_versions(blobs, newest, newest))
     return newest

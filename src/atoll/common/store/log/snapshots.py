@@ -30,7 +30,7 @@ class Kept(msgspec.Struct, frozen=True):
     """How many tokens had been merged by then."""
     spent: int
     """How much of the run's budget (its length) had been used by then."""
-    mark: str
+    milestone: str = msgspec.field(name="mark")  # its name in files
     """A milestone such as "25%", if this is the first snapshot after that share of the budget.
 
     Such a snapshot stays for rollbacks, unless these take too much of the disk (`retention.py`).

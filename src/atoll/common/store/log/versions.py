@@ -1,6 +1,6 @@
 """Reads from a run's log which files hold the newest version of each fragment of the model.
 
-`stored_model` does this once, and `Following` keeps up with a growing log. Neither reads the values
+`stored_model` does this once, and `LogFollower` keeps up with a growing log. Neither reads the values
 themselves (`values.py` does), so they are quick for a model of any size.
 """
 
@@ -46,7 +46,7 @@ def stored_model(run: Recovered) -> StoredModel | None:
     return model
 
 
-class Following:
+class LogFollower:
     """Follows a run's model by reading its log, without asking the syncer. `model` has the result.
 
     Raises `RunNotFound` if there is no run, or no learner has joined it yet.
