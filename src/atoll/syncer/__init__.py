@@ -1,7 +1,9 @@
-"""The syncer: a service on one port that carries out what its core decides.
+"""The syncer: the server that collects the learners' updates, merges them, and publishes the
+result.
 
-This package does the I/O and the merges. All protocol decisions are made in `core/syncer/core.py`.
-Learners only hear of a version or a decision after it is on disk.
+This package does the I/O and the merges. All protocol decisions are made by the *core*, a state
+machine without I/O (`core/syncer/core.py`). Learners only hear of a new version or a decision after
+it is on disk.
 
 Start with `driver.py`, which connects the core to everything else, and `threads.py`, which explains
 what runs where. Requests come in through `api/`. `service.py` starts and stops it all.
@@ -11,7 +13,8 @@ from __future__ import annotations
 
 
 class Refusal(Exception):
-    """Refuses a request, with an HTTP status, a code for programs, and a sentence for people.
+    """Raised to refuse a client's request. It has an HTTP status, an error code for programs, and a
+    message (`sentence`) for people.
 
     If `retry_s` is above 0, the client may try again after that many seconds.
     """
@@ -31,5 +34,7 @@ class SyncerError(ValueError):
 
 
 def starting(sentence: str) -> Refusal:
-    """A temporary refusal: try again in a second."""
+    """Return the temporary refusal for a syncer that isn't ready: the client retries in a
+    second.
+    """
     return Refusal(503, "starting", sentence, 1)

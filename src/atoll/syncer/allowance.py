@@ -1,9 +1,11 @@
-"""Limits how many connections a guest can open, and how much of the syncer's time it can use.
+"""Rate-limits guests: how many connections they can open, and how much of the syncer's time they
+use.
 
-One event loop serves everybody, so each request or message from a guest has a price in seconds,
-several times what it costs the syncer, and a guest may spend one second per second. Suppose a guest
-requests the metrics (0.1 s each) over 30 connections. It gets 20 answers immediately, and then ten
-a second, however many connections it opens. An honest learner spends far less, and never waits.
+A *guest* is an untrusted learner. One event loop serves everybody, so each request or message from
+a guest has a price in seconds, several times what it costs the syncer, and a guest may spend one
+second per second. Suppose a guest requests the metrics (0.1 s each) over 30 connections. It gets 20
+answers immediately, and then ten a second, however many connections it opens. An honest learner
+spends far less, and never waits.
 
 Everything here runs on the control thread.
 """
@@ -18,35 +20,37 @@ from atoll.common.protocol.passes import Pass
 from atoll.syncer import Refusal
 
 MAX_CONNECTIONS = 32
-"""The limit per learner, at the syncer and in each lane of tiles. A learner needs seven, and seven
-more after a link failure.
+"""How many connections a learner may have to the syncer, and again in each lane (group of tile
+connections). A learner needs seven, and seven more after a link failure.
 """
 MANY_LEARNERS = 1024
 """How many learners to assume for an invite that has a name pattern and no limit."""
 BURST_S = 2.0
-"""A guest may spend this much in advance."""
+"""How many seconds a guest may spend at once before it has to wait."""
 LONGEST_WAIT_S = 5.0
 """Requests that would wait longer are refused, so that they don't pile up."""
 CHEAP_S = 0.004
 """The price of a message, or of a tile. With tiles of 4 MB, that allows 8 Gbit/s."""
 BYTE_S = 5e-7
-"""The price of a byte in a message of more than 8 kB. Each message is also recorded on disk."""
+"""The price per byte of a message, which is also recorded on disk. It exceeds `CHEAP_S` for
+messages of more than 8 kB.
+"""
 COSTLY_S = 0.1
 """The price of everything else, such as the status, or a new connection."""
 
 
 class Caller(Protocol):
-    """A network connection, or a process that writes letters."""
+    """A network connection, or a process that sends its requests through a bucket."""
 
     def is_closing(self) -> bool:
-        """Whether it has ended."""
+        """Whether the connection has ended."""
 
     def abort(self) -> None:
-        """End it."""
+        """End the connection."""
 
 
 class TimeAccount:
-    """An allowance of time that refills by itself."""
+    """A budget of the syncer's time that refills continuously, like a token bucket."""
 
     def __init__(self, num_learners: int = 1) -> None:
         self._num_learners = num_learners
@@ -55,7 +59,7 @@ class TimeAccount:
 
     @property
     def wait_s(self) -> float:
-        """How long the next spender has to wait."""
+        """How long the next request has to wait."""
         return max(0.0, self._paid_at_s - BURST_S - time.monotonic())
 
     async def spend(self, price_s: float) -> None:
@@ -71,7 +75,9 @@ class Allowance:
         num_learners = pass_.learners or (MANY_LEARNERS if "*" in pass_.name else 1)
         self.requests = TimeAccount(num_learners)
         self.messages = TimeAccount(num_learners)
-        """Separate, so that a busy `atoll watch` doesn't make its site look silent."""
+        """The budget for control messages. It is separate from `requests`, so that a busy `atoll
+        watch` can't delay its site's heartbeats.
+        """
         self.max_connections = MAX_CONNECTIONS * num_learners
         self._connections: list[Caller] = []
 

@@ -1,7 +1,8 @@
-"""What a run has cost: its traffic, and its machines by the hour. And when that ends the run.
+"""Adds up what a run costs, and tells the service when `max_cost` or `max_hours` is reached.
 
-Some machines are paid for all the time, others while their learner is in the run. The total is
-saved in the run's log. The time in which no syncer ran is charged at the last known price.
+The cost is the traffic by the GB, plus the machines by the hour. Some machines are paid for all the
+time, others only while their learner is in the run. The total is saved in the run's log, so it
+survives a restart. The time in which no syncer was running is charged at the last known price.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ HOUR_S = 3600.0
 
 
 class Bill:
-    """Use it on the control thread.
+    """The running total of a run's cost. Use it on the control thread.
 
-    `usage` is from the run's log. `last` is from its last status, which alone has each site's cost.
-    `earlier` is what the run had done before it lost its log, if that has happened.
+    Three saved records let it continue after a restart. `usage` is the total in the run's log.
+    `last` comes from the last saved status, which is the only record of each site's cost. `earlier`
+    is the work and cost from before the run lost its log, if that has happened.
     """
 
     def __init__(
@@ -32,12 +34,12 @@ class Bill:
         self.has_earlier_run = bool(earlier.at)
         self.per_hour = self._service.price_per_hour
         self._base_cost = 0.0
-        """Everything but the traffic of this process."""
+        """The cost so far, except for the traffic since this process started."""
         self._at_s = time.monotonic()
         self._last = last = max(last, earlier, key=lambda account: account.at)
         self._site_costs = {name: site.cost for name, site in last.sites.items()}
         self._site_prices = dict(self._service.machine_prices)
-        """Those of the sites that cost money now."""
+        """The hourly price of each site that is being charged for right now."""
         if usage is None and self.has_earlier_run:
             usage = Usage(earlier.at, earlier.cost, earlier.price_per_hour, earlier.training_since)
         if usage is not None:
@@ -60,15 +62,15 @@ class Bill:
 
     @property
     def cost(self) -> float:
-        """What the run has cost."""
+        """The run's total cost up to the last `charge`, plus the traffic since."""
         num_bytes = self._context.counts.bytes_out
         if self._context.in_bucket:  # the syncer's downloads cost money too
             num_bytes += self._context.counts.bytes_in
         return self._base_cost + self._service.price_per_gb * num_bytes / 1e9
 
     def charge(self) -> None:
-        """Charge the time since the last call, and note who costs money from now on. The log's
-        next entries record the result.
+        """Add the cost of the time since the last call, and update the hourly price for the sites
+        that are now present. The next log entries record the result.
         """
         now_s, driver, service = time.monotonic(), self._driver, self._service
         self._base_cost += self.per_hour * (now_s - self._at_s) / HOUR_S
@@ -86,7 +88,7 @@ class Bill:
         self._context.log.usage = Usage(time.time(), self.cost, self.per_hour, training_since)
 
     def account(self) -> Account:
-        """What the run and each trusted site have done and cost."""
+        """The run's total cost, and the work, speed and cost of each trusted site."""
         driver, service = self._driver, self._service
         prices = {name: site.price_per_hour for name, site in self._last.sites.items()}
         prices |= service.machine_prices | service.site_prices

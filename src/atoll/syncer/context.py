@@ -1,4 +1,8 @@
-"""What the driver and the HTTP handlers share: settings, threads, limits, counters."""
+"""The objects that the driver and the request handlers share: settings, threads, limits and
+counters.
+
+`SyncerService` creates one `Context` when it starts, and passes it to the rest of the syncer.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from atoll.syncer.threads import ControlThread, LogThread, Workers
 
 @dataclass
 class Counts:
-    """Counts since the process started, for the metrics."""
+    """Counters since the process started, for the status and the Prometheus metrics."""
 
     merges: int = 0
     merge_s: float = 0.0
@@ -30,7 +34,7 @@ class Counts:
 
 @dataclass(frozen=True)
 class Context:
-    """The parts of a syncer that exist even before the run has a layout."""
+    """The shared objects. They exist even before a learner has sent the model's layout."""
 
     settings: SyncerSettings
     log: LogThread
@@ -40,7 +44,10 @@ class Context:
     revocations: Revocations
     control: ControlThread
     tapes: Path | None
+    """The folder in which the core's events and effects are recorded, if any."""
     in_bucket: bool
-    """Learners read versions from the bucket, not from this syncer."""
+    """Whether learners exchange tensors through the run's bucket, instead of with this syncer."""
     allowances: dict[str, Allowance] = field(default_factory=dict)
-    """For each guest's pass. They hold for its requests to the syncer and to all mergers."""
+    """The rate limits of each guest's pass (the credential in its invite). They cover the guest's
+    requests to the syncer and to all mergers together.
+    """

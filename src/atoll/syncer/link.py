@@ -1,4 +1,8 @@
-"""The driver's links to learners, each over a WebSocket or through the mailbox.
+"""The control connections between the syncer and the learners.
+
+A `Link` carries small control messages, never tensors. It is either a WebSocket
+(`api/control_socket.py`) or files in a bucket (`api/mailbox.py`); the driver treats both alike.
+Each link has a *pass*, the access credential from the learner's invite.
 
 Everything here runs on the control thread.
 """
@@ -14,10 +18,11 @@ from atoll.syncer import Refusal
 
 REFUSED = 1008
 GOING_AWAY = 1001
+"""WebSocket close codes: "policy violation" and "going away"."""
 
 
 class Link(ABC):
-    """Carries the control messages of one process."""
+    """Carries the control messages of one learner process."""
 
     def __init__(self, pass_: Pass) -> None:
         self.pass_ = pass_
@@ -32,19 +37,21 @@ class Link(ABC):
 
     @abstractmethod
     def send(self, frame: str) -> None:
-        """Send a message soon."""
+        """Queue a message for sending."""
 
     @abstractmethod
     def close(self, code: int, reason: str) -> None:
-        """Send what is waiting, then close with this reason. `Reception.gone` hears of it."""
+        """Send the queued messages, then close with this reason. This leads to `Reception.gone`."""
 
 
 class LinkBook(dict[tuple[str, str], Link]):
     """The control connections, keyed by learner and process."""
 
     def greet(self, link: Link, standing: Standing, members: Callable[[], list[str]]) -> None:
-        """Register a link when its first message arrives. Raises Refusal if its invite is full, or
-        if a later message comes from another learner or process.
+        """Register a link when its first message arrives. `members` lists the learner names in use.
+
+        Raises Refusal if the invite has reached its limit on learners, or if a later message on the
+        link claims to be from another learner or process.
         """
         who = (standing.learner, standing.process)
         if not link.learner:

@@ -1,4 +1,8 @@
-"""The syncer as a process: how it starts and stops, its exit codes, and what it prints.
+"""Runs the syncer as a process: handles signals, restarts the service, and picks the exit code.
+
+`SyncerProcess` wraps `SyncerService`. It starts a new service after a merger has died or the run
+was rolled back. It can also act as a *standby*, which waits and takes over the run when the active
+syncer goes silent. A syncer that has been replaced in this way is *fenced*.
 
 In JSON mode, the syncer prints a line to standard output when it is ready. A standby also prints
 one whenever its situation changes. SIGTERM and SIGINT stop the syncer cleanly. With
@@ -45,15 +49,16 @@ from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
 MAX_MERGER_LOSSES = 5
+"""Give up after the mergers have died this many times in a row without completing a merge."""
 LAST_EVALUATION_S = 600.0
-"""How long to wait after the run for the sites' losses on the final model."""
+"""How long to wait after the run for the sites to report their loss on the final model."""
 
 log = logging.getLogger("atoll.syncer")
 
 
 @dataclass
 class SyncerProcess:
-    """One process: it serves the run, perhaps after waiting as a standby."""
+    """A syncer process. It serves the run, possibly after waiting as a standby."""
 
     settings: SyncerSettings
     options: SyncerOptions
@@ -64,7 +69,7 @@ class SyncerProcess:
     watches_stdin: bool = False
     """Stop when standard input is closed."""
     linger_s: float = 5.0
-    """How long to continue after the run has ended and all learners have left."""
+    """How long to keep serving after the run has ended and all learners have left."""
     _stopping: threading.Event = field(default_factory=threading.Event)
     _service: SyncerService | None = None
     _last_announced: str = ""
@@ -101,7 +106,8 @@ class SyncerProcess:
         """Stop on SIGTERM and SIGINT, even if they arrive while the service is starting."""
 
         def on_signal(*_: object) -> None:
-            # Not in the handler itself: the main thread may hold the lock that this needs.
+            # Stop from another thread: the interrupted main thread may hold a lock that `stop`
+            # needs.
             new_thread("signal", self.stop, on_crash=exit_on_crash).start()
 
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -145,7 +151,7 @@ class SyncerProcess:
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
-            del service  # free this reference too: the next service has its own merger
+            del service  # free the old merger's memory before the next service starts
             return self._resume_after_rollback()
         if service.error is None:
             return STOPPED
@@ -186,7 +192,7 @@ class SyncerProcess:
         log.info("the run is over; this syncer will exit when all sites have left")
         while service.num_learners() and not service.wait(POLL_S):
             pass  # a learner that is away counts for up to `max_away_s`
-        service.wait(self.linger_s)  # so that an open page can show the end
+        service.wait(self.linger_s)  # so that an open dashboard can show the end
         until_s = time.monotonic() + LAST_EVALUATION_S
         while service.history.expects_more and time.monotonic() < until_s:
             if service.wait(self.linger_s):
@@ -195,7 +201,9 @@ class SyncerProcess:
             self.stop()
 
     def _resume_after_rollback(self) -> int:
-        """Take the run back once `atoll rollback` is done. If a standby is faster, wait for it."""
+        """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
+        that syncer stops.
+        """
         watch = OwnerWatch(blobs_of(self.options.root, self.settings.run.run))
         while (turn := watch.poll()).action != TRY:
             if turn.action == OVER or self._stopping.wait(POLL_S):
@@ -203,7 +211,9 @@ class SyncerProcess:
         return self.serve(replace(self.options, after_entry=turn.entry))
 
     def stand_by(self) -> int:
-        """Take over when the other syncer is gone. Go back to waiting if another one takes over."""
+        """Wait as a standby, and take over when the active syncer is gone. Returns the exit
+        code.
+        """
         self._check_address()
         blobs = blobs_of(self.options.root, self.settings.run.run)
         with suppress(BucketFailed, DiskFailed):  # a takeover checks it again
@@ -259,6 +269,7 @@ class SyncerProcess:
         print(f"{what}: {turn.why}", file=sys.stderr)
 
     def _announce_ready(self, service: SyncerService) -> None:
+        """Print where the service is listening."""
         address = service.address
         if not self.speaks_json:
             where = f"is being served at {address}"

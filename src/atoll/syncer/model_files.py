@@ -1,4 +1,8 @@
-"""Stores the model's files (`common/protocol/model_files.py`) next to the run's log."""
+"""Stores the model's non-weight files, such as its config and tokenizer, next to the run's log.
+
+The first trusted site uploads them, and they are exported with the weights. Later sites' files are
+only compared with the saved files. `common/protocol/model_files.py` defines the format.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from atoll.syncer import Refusal
 
 
 def load_model_files(blobs: Blobs) -> ModelFiles:
-    """The saved files; empty if there are none, or they can't be read."""
+    """Read the saved files. The result is empty if there are none, or they are malformed."""
     try:
         return model_files_in(documents.load(blobs, documents.MODEL_FILES))
     except WireError:
@@ -23,14 +27,18 @@ def load_model_files(blobs: Blobs) -> ModelFiles:
 
 
 class EncodedFiles(NamedTuple):
-    """The files as JSON, and their `conventions`, which are None if there are no files."""
+    """The model's files encoded as JSON, and their `ModelFiles.conventions` (None without
+    files).
+    """
 
     body: bytes
     conventions: dict[str, str] | None
 
 
 class SavedFiles:
-    """The run's model files, cached because a large tokenizer takes seconds. Use on a worker."""
+    """The run's model files, cached because parsing a large tokenizer takes seconds. The methods
+    block, so call them on a worker.
+    """
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
@@ -38,7 +46,7 @@ class SavedFiles:
         self._cached = EncodedFiles(b"", None)
 
     def read(self) -> EncodedFiles:
-        """The saved files."""
+        """Return the saved files."""
         with self._lock:
             if self._cached.conventions is None:
                 files = load_model_files(self._blobs)
@@ -55,7 +63,8 @@ class SavedFiles:
         with self._lock:
             conventions = self.read().conventions
             if conventions is None:
-                # A library's files replace bare dtypes, but other dtypes don't.
+                # So far, at most the tensors' dtypes are saved. Real files replace that record, but
+                # another upload with only dtypes doesn't.
                 is_new = bool(files.texts) or not load_model_files(self._blobs).dtypes
                 if is_new:
                     documents.save(self._blobs, documents.MODEL_FILES, body)

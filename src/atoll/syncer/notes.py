@@ -1,7 +1,9 @@
-"""What the syncer logs about decisions and learners, and which learners it blames for bad work.
+"""Logs the syncer's decisions and refusals, and remembers which learners recently sent unusable
+work.
 
-A learner can provoke any number of refusals, each with text of its own choice. So repeats are left
-out, and both the length and the number of lines are limited. Everything runs on the control thread.
+A learner can provoke any number of refusals, each with text of its own choice. So repeated messages
+are skipped, and both the length and the number of lines are limited. Everything runs on the control
+thread.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from atoll.core.reasons import Reason
 BLAMED_S = 60.0
 """How long the status flags a learner after it last sent unusable work."""
 TRANSIENT = ("busy", "steps_again", "disk", ABANDONED)
-"""These problems often resolve themselves, so they are logged at debug level. If nothing is merged
-for a long time, `Health` reports that.
+"""The codes of problems that often resolve themselves, and are only logged at debug level. If
+nothing is merged for a long time, `Health` reports that.
 """
 LONGEST_LINE, MAX_LINES = 600, 300
 """Limits on what is logged: characters per line, and lines per minute."""
@@ -29,17 +31,19 @@ log = logging.getLogger("atoll.syncer")
 
 
 class Notes:
-    """`count_refusal` is called with the code of every refusal, even if that isn't logged."""
+    """A rate-limited logger. It calls `count_refusal` with the code of every refusal, logged or
+    not.
+    """
 
     def __init__(self, count_refusal: Callable[[str], None]) -> None:
         self.recent = deque[str](maxlen=NUM_RECENT)
-        """The newest lines, for the status."""
+        """The most recently logged lines, for the status."""
         self._count_refusal = count_refusal
         self._last_sentences: dict[tuple[str, str], str] = {}
-        """By learner and code. All decisions share one key."""
+        """The last message for each learner and code. All decisions share the key `("", "")`."""
         self._minute = 0
         self._num_lines = 0
-        """How many lines were due in `_minute`."""
+        """How many lines were logged or suppressed in the current minute."""
         self._blamed: dict[str, tuple[float, Reason]] = {}
 
     def decided(self, reason: Reason) -> None:
@@ -60,7 +64,7 @@ class Notes:
         if earlier is None:
             self._last_sentences.pop((learner, reason.code), None)  # log it again, as a warning
         else:
-            reason = earlier  # or every variant would be logged
+            reason = earlier  # keep the first reason, or every variant of it would be logged
         self._blamed[learner] = (time.monotonic(), reason)
         self.refused(learner, reason)
 
@@ -70,6 +74,7 @@ class Notes:
         return {name: reason for name, (at_s, reason) in self._blamed.items() if at_s > since_s}
 
     def _is_new(self, key: tuple[str, str], reason: Reason) -> bool:
+        """Whether a message differs from the last one under this key. Also remembers it."""
         if self._last_sentences.get(key) == reason.sentence:
             return False
         if len(self._last_sentences) > MAX_REMEMBERED:
@@ -94,5 +99,5 @@ class Notes:
 
 
 def _escaped(text: str) -> str:
-    """Text from a learner may contain control characters."""
+    """Escape control characters, which text from a learner may contain."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -1,4 +1,8 @@
-"""The run that a syncer serves, once its layout is known: its core, and its versions.
+"""The in-memory state of the run that a syncer serves, once the model's layout is known.
+
+`OpenRun` wraps the core (the state machine that makes all decisions): it gives the core the time,
+and passes its effects to the driver. `GlobalParameters` lists the files of each fragment's newest
+version.
 
 A version is only added here after it is on disk, so everything here may be sent to learners.
 """
@@ -28,8 +32,9 @@ from atoll.tensors.settings import Merging
 class OpenRun:
     """Holds the core (control thread only) and the parameters (readable from any thread).
 
-    `tapes`: a folder in which to record all events and effects. If the process is killed, the end
-    of the tape may be missing. `atoll verify` accepts that.
+    If `tapes` names a folder, all events and effects are recorded there as a *tape*, for `atoll
+    verify`. If the process is killed, the end of the tape may be missing; `atoll verify` accepts
+    that.
     """
 
     def __init__(
@@ -75,7 +80,9 @@ class OpenRun:
         return effects
 
     def tick(self) -> None:
-        """Called when the core's timer fires."""
+        """Send the core a `Tick` if its deadline has passed. Called by the control thread's
+        timer.
+        """
         if self.core.next_deadline_s() <= self.clock():
             self.tell(ev.Tick())
 
@@ -96,7 +103,7 @@ class OpenRun:
 
 
 def _tape_of(root: Path, core: SyncerCore, clock: Callable[[], float]) -> TapeWriter:
-    """A new tape. It has to begin before the core's first event."""
+    """Start recording a tape. Call it before the core's first event."""
     header = Header(
         party="syncer",
         role="syncer",
@@ -109,10 +116,12 @@ def _tape_of(root: Path, core: SyncerCore, clock: Callable[[], float]) -> TapeWr
 
 
 class GlobalParameters:
-    """The layout, and which files hold each fragment. The values are only in the store.
+    """The merged model: its layout, and which files hold each fragment. The values are in the
+    store.
 
-    Only the control thread writes here. `chains` is replaced rather than modified, so any thread
-    can read it without a lock.
+    A fragment's files are a *chain*: a full copy, and the increments since. Only the control thread
+    writes here. `chains` is replaced rather than modified, so any thread can read it without a
+    lock.
     """
 
     def __init__(self, layout: Layout, settings: SyncerSettings) -> None:
@@ -122,7 +131,9 @@ class GlobalParameters:
         self.layout_json = msgspec.json.encode(self.plain_layout)
         self.chains: dict[int, Chain] = {}
         self.before_fold: dict[int, Chain] = {}
-        """Each fragment's files before its last fold. An export may still be reading them."""
+        """Each fragment's chain before it last got a new full copy. An export may still be reading
+        it.
+        """
         self.merging: Merging | None = None
         """How the run merges; None until version 0 is complete."""
         protocol = settings.protocol.with_fragments(layout.num_fragments)
@@ -144,6 +155,6 @@ class GlobalParameters:
         self.chains = self.chains | {fragment: chain}
 
     def fold(self, fragment: int, full: Stored) -> None:
-        """Begin a fragment's files with a new full copy, once the log has it."""
+        """Restart a fragment's chain at a new full copy, once the log has that copy."""
         self.before_fold[fragment] = self.chains[fragment]
         self.put(fragment, self.chains[fragment].folded(full))

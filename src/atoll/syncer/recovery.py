@@ -1,4 +1,10 @@
-"""Restores a run from its log: first the newest snapshot, then every later fact."""
+"""Creates the in-memory state of a run: from a layout if it is new, or from its log after a
+restart.
+
+`recover` loads the newest snapshot, and replays every later merge and decision into the core. This
+module also checks that a new run's layout (how the model is split into fragments) fits the settings
+and the syncer's memory.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ log = logging.getLogger("atoll.syncer")
 
 
 def new_run(context: Context, layout: Layout) -> OpenRun:
-    """A new run, with nothing but a layout."""
+    """Create the state of a new run. It has a layout, but no weights yet."""
     given = context.settings
     parameters = GlobalParameters(layout, given)
     core = SyncerCore(parameters.settings.protocol, _with_layout(given, layout), context.log.epoch)
@@ -64,7 +70,9 @@ def upload_limit_bytes(settings: SyncerSettings) -> int:
 
 
 def recover(context: Context, recovered: Recovered) -> OpenRun | None:
-    """The restored run; None if it has no layout yet. No values are read."""
+    """Restore a run from its log, without reading any tensors. Returns None if the run has no
+    layout yet, and raises SyncerError if a fixed setting has changed.
+    """
     found = stored_model(recovered)
     for note in recovered.notes:
         log.warning("%s", note)
@@ -105,8 +113,11 @@ def _check_fixed_settings(given: SyncerSettings, recovered: Recovered) -> None:
 
 
 def _comparable_merge_settings(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
-    """A run's first merge settings, without what an upgrade changes: keys that are gone, and the
-    defaults of [outer]. The run has stored the outer step that it got.
+    """Adapt the merge settings that a run began with (`before`), so that they equal the current
+    settings (`now`) unless the user has changed something.
+
+    An upgrade of Atoll may remove keys, or change the defaults of [outer]. Neither counts as a
+    change, because the run has stored the outer optimizer's settings that it really uses.
     """
     outer = {
         key: AUTO if value == AUTO else before["outer"].get(key)
@@ -116,6 +127,8 @@ def _comparable_merge_settings(before: dict[str, Any], now: dict[str, Any]) -> d
 
 
 def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
+    """The run's settings for the core, with the sizes that follow from the layout filled in."""
+
     def model_bytes(codec: Codec) -> int:
         return sum(bytes_of(tiles, codec) for tiles in layout.tiles)
 

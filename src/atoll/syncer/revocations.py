@@ -1,7 +1,7 @@
-"""Refuses passes that were revoked, or have expired.
+"""Refuses passes that were revoked or have expired. A *pass* is the access credential in an invite.
 
-Revoking a name cancels all passes issued to it so far. This way the syncer needs no list of passes,
-and the same name can get a new pass later.
+Revoking a name cancels all passes issued to that name so far. This way the syncer needs no list of
+passes, and the same name can get a new pass later. Revocations are saved in the run's log.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 
 
 class Revocations(dict[str, int]):
-    """When each name's passes were revoked, in ms. Written by the control thread."""
+    """Maps each revoked name to a cutoff in Unix milliseconds: passes issued up to then are
+    invalid. Only the control thread writes to it.
+    """
 
     def add(self, name: str, issued_ms: Iterable[int]) -> int:
         """Revoke the passes issued so far, and return the cutoff time.

@@ -1,5 +1,8 @@
 """The syncer service for one run: how it starts, what it does every second, and how it stops.
 
+`SyncerService` creates and wires up the threads, the driver, the mergers and the HTTP server.
+`main.py` runs it, and starts a new service if this one ends with a recoverable error.
+
 To start, it takes over the run, reads the log, and then listens. Without TLS it only accepts local
 connections. To stop, it stops listening, closes the learners' connections, lets the workers finish,
 writes a snapshot, and closes the log. If a merge is in progress at that moment, it is either saved
@@ -72,7 +75,7 @@ SWEEP_S = 1.0
 LOG_AGAIN_S = 600.0
 """A problem that comes and goes is logged at most this often."""
 MIN_PROBLEM_S = 10.0
-"""Problems that clear up sooner than this are shown on the page, but not logged."""
+"""Problems that clear up sooner than this are shown on the dashboard, but not logged."""
 
 
 @dataclass(frozen=True)
@@ -90,17 +93,23 @@ class SyncerOptions:
     """A folder in which to record all decisions."""
     disk: Disk | None = None
     letters: bool = False
-    """Learners can reach the store, but not this machine, so they send their messages as files."""
+    """Whether learners can reach only the store, not this machine. They then send their messages as
+    files, called *letters* (`api/mailbox.py`).
+    """
     scratch: Path | None = None
     """A folder on a local disk, for the mergers' state if memory is short."""
     placement: str = ""
-    """Under `atoll up`: only take over while `documents.PLACEMENT` says this."""
+    """Set by `atoll up`, to say where it started this syncer. The syncer refuses to start if
+    `documents.PLACEMENT` in the store names another placement.
+    """
     earlier: Account = field(default_factory=Account)
-    """What the run had done before it lost its log."""
+    """The work and cost of the run before its log was lost, if it continues from a copy."""
 
 
 class SyncerService:
-    """Call `start()`, then `wait()` for the service to end. Always call `stop()` afterwards."""
+    """One syncer, from startup to shutdown. Call `start()`, then `wait()` for the service to end.
+    Always call `stop()` afterwards.
+    """
 
     address: Address
     """The listening address. `start` sets this and the following attributes."""
@@ -131,7 +140,8 @@ class SyncerService:
         service, options = self.settings.service, self.options
         if options.tls is None:
             refuse_plain_listener(service.host)
-        listen(service.host, service.port).close()  # fail before fencing a syncer on this port
+        # If the port is taken, fail before displacing the syncer that has it.
+        listen(service.host, service.port).close()
         if service.ray:
             _connect_to_ray(service.ray, options.letters)
         self._open_run()
@@ -160,7 +170,9 @@ class SyncerService:
             return 0
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the service is over. False if the time runs out first. See `error`."""
+        """Wait until the service should stop, and return False on a timeout. If it ended because of
+        an exception, `error` holds it.
+        """
         return self._over.wait(timeout_s)
 
     def ask_to_stop(self) -> None:
@@ -238,7 +250,9 @@ class SyncerService:
             self.driver.resume_now(run).result()
 
     def _start_mergers(self, layout: Layout) -> MergerPool:
-        """Start the mergers. Large ones get ready in the background, while learners connect."""
+        """Start the mergers. Merger processes get ready in the background, while learners
+        connect.
+        """
         options, store = self.options, f"{self.options.root}/{self.settings.run.run}"
         self._mergers = MergerPool(
             layout,
@@ -257,6 +271,7 @@ class SyncerService:
         return self._mergers
 
     def _hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
+        """Give a connection that carries tiles to the merger for its lane."""
         if self._mergers is None:
             connection.close()
         else:
@@ -267,7 +282,9 @@ class SyncerService:
             self._mergers.close()
 
     def _acquire_run(self) -> tuple[Blobs, Recovered | None, Writer]:
-        """Start the run or take it over. A former owner notices when it next writes to the log."""
+        """Create the run, or take it over. The previous syncer notices on its next write to the
+        log.
+        """
         options, run = self.options, self.settings.run.run
         blobs = blobs_of(options.root, run, options.disk)
         check_run(blobs, run_id(options.secret))
@@ -313,7 +330,8 @@ class SyncerService:
             **logs,
         )
         self._connections.open(listener, tls, handler, self._hand_over)
-        # A run can go on without its page, but not without its limits.
+        # A crash while enforcing the limits stops the service. A crash while updating the dashboard
+        # is only logged.
         self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
         self._recording = start_task(self._record_status(), on_crash=log_crash)
         if self.options.letters:
@@ -339,7 +357,7 @@ class SyncerService:
                 log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
 
     async def _record_status(self) -> None:
-        """Every second: add the status to the page's history, and log changes of health."""
+        """Every second: add the status to the dashboard's history, and log changes of health."""
         context = self.driver.context
         while True:
             await asyncio.sleep(SWEEP_S)
@@ -390,7 +408,7 @@ class SyncerService:
         await self._connections.close()
         if self._mailbox is not None:
             await self._mailbox.close()
-        if snapshot:  # so that open pages show the last status
+        if snapshot:  # so that open dashboards show the last status
             self.history.add(self._board.status())
         self.driver.is_stopping = True
         self._reception.close_all("the syncer is stopping")

@@ -1,4 +1,4 @@
-"""The syncer's settings and their validation.
+"""The syncer's settings, their validation, and the defaults that depend on other settings.
 
 Users write them in a run file, which `launcher/config/run_file.py` reads. The model's layout isn't
 a setting, because the first learner sends it.
@@ -56,14 +56,14 @@ RECIPES: Mapping[str, Mapping[str, Any]] = {
         "merge": {"rule": "rda", "downlink_codec": "bf16"},
     },
 }
-"""Sets of defaults. "paper" has everything that the paper states."""
+"""Named sets of defaults. "paper" has every setting that the Decoupled DiLoCo paper states."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceSettings:
-    """The process itself: where it listens, and its limits."""
+    """The syncer's process: where it listens, and its limits."""
 
     host: str = "127.0.0.1"
     """Address to listen on. Anything but a loopback address needs TLS."""
@@ -75,15 +75,18 @@ class ServiceSettings:
     """Memory limit for uploads that aren't merged yet; 0: a third of the mergers' memory."""
     keep_snapshots: int = 10
     """How many snapshots to keep for `atoll rollback`, spread evenly over the budget. The oldest
-    are given up if they take more than a quarter of the free disk."""
+    are deleted if they take more than a quarter of the free disk.
+    """
     max_hours: float = 0.0
     """End the run this many hours after training began, downtime included; 0: no limit."""
     price_per_gb: float = 0.0
-    """The price per GB that leaves the syncer's machine or the bucket. The page shows the total."""
+    """The price per GB that leaves the syncer's machine or the bucket. The dashboard shows the
+    total.
+    """
     price_per_hour: float = 0.0
     """The hourly price of the machines that are paid for all the time. `atoll up` sets it."""
     machine_prices: dict[str, float] = field(default_factory=dict)
-    """Each site's part of that price, for the run's summary. `atoll up` sets it."""
+    """Each site's share of `price_per_hour`, for the run's summary. `atoll up` sets it."""
     site_prices: dict[str, float] = field(default_factory=dict)
     """The hourly price of each site that only costs money while it is in the run. `atoll up` sets
     it."""
@@ -99,7 +102,7 @@ class ServiceSettings:
     upload_idle_s: float = field(default=60.0, metadata=INTERNAL)
     """An upload that makes no progress for this long is dropped."""
     snapshot_every_merges: int = field(default=200, metadata=INTERNAL)
-    """Merges between snapshots. A model with more than P fragments gets as many rounds."""
+    """Merges between snapshots. For a model with more than P fragments, it grows in proportion."""
     snapshot_every_s: float = field(default=600.0, metadata=INTERNAL)
     """Longest time between two snapshots, if there are merges."""
 
@@ -132,18 +135,23 @@ class SyncerSettings:
     run: RunSettings
     protocol: ProtocolSettings = field(default_factory=ProtocolSettings)
     merge: MergeSettings = field(default_factory=MergeSettings)
-    """For the settings in `auto_keys`, this holds the values for a new model."""
+    """How to merge. The settings in `auto_keys` hold the defaults for a new model here; `merging`
+    chooses their final values.
+    """
     service: ServiceSettings = field(default_factory=ServiceSettings)
     job: JobSettings = field(default_factory=JobSettings)
     uplink: Codec = "bf16"
     """How sites encode what they send: `fp32`, `bf16`, `int8`, `int4` or `int2`. With `int4` in
-    both directions, a run takes fewer bits by itself where they help."""
+    both directions, a run automatically switches to fewer bits where that helps.
+    """
     seed: int = 0
-    """The seed from which each site gets its own, and for the order of a shared data set."""
+    """The base for each site's own seed, and the seed for the order of a shared dataset."""
     auto_keys: tuple[str, ...] = ()
-    """Which of the rule and the [outer] settings the run file leaves to Atoll."""
+    """The names of the merge settings (`rule`, and the keys of [outer]) that Atoll chooses."""
     tile_numel: int = TILE_NUMEL
-    """The most values in a tile. Not in a run file: tests use it to get many tiles cheaply."""
+    """The maximum number of values in a tile. Not in a run file: tests lower it to get many
+    tiles.
+    """
     recipe: str = "default"
     """Where the other defaults come from: `default`, or `paper` for the paper's settings."""
 
@@ -168,7 +176,7 @@ class SyncerSettings:
 
     @property
     def retention(self) -> Retention:
-        """Which snapshots to keep."""
+        """The policy for which snapshots to keep."""
         return Retention(num_permanent=self.service.keep_snapshots, budget=self.run.budget)
 
     def numbers(self) -> dict[str, Any]:
@@ -180,8 +188,11 @@ class SyncerSettings:
         return {"merge": merge, "P": self.protocol.P}
 
     def merging(self, layout: Layout, varied: Collection[str], training: str = "") -> Merging:
-        """How to merge a run that starts with this model. For `varied`, see `start_of`. `training`
-        is what the first trusted site said, which may know more than the weights show.
+        """Choose the merge rule and the outer optimizer, by whether the model is new or pretrained.
+
+        `varied` names the tensors whose initial values look trained (see `start_of`). `training` is
+        the kind of training that the first trusted site reported, such as `FINE_TUNE`. The site may
+        know more than the weights show.
         """
         training = self.run.training_before or training
         start, evidence = start_of(layout, varied, self.run.start)
@@ -204,7 +215,8 @@ class SyncerSettings:
             '[run] start = "new" suits it better',
         }[start]
         rule: Rule = "lifted" if is_new else "mean"
-        if is_new and training == NEW_GAME:  # each network's work only fits the other as it is
+        # Lifting would change each network's update separately, and they would no longer match.
+        if is_new and training == NEW_GAME:
             rule, what = "mean", "the model is new, but has several optimizers, as a GAN does"
         values = asdict(self.merge.outer)
         given = {name: value for name, value in values.items() if name not in self.auto_keys}
@@ -283,6 +295,7 @@ def _with_outer(
 
 
 def _protocol_from(table: Mapping[str, Any]) -> ProtocolSettings:
+    """Build the protocol settings, with defaults for `H` and `first_H` that depend on the rest."""
     found = ProtocolSettings(**table)
     if "H" not in table:
         found = replace(found, H=max(usual_H(found.M), found.P))

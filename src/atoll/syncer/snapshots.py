@@ -1,16 +1,17 @@
-"""Writes snapshots of the run.
+"""Writes snapshots of the run, so that a restart needn't replay the whole log and old files can go.
 
 A snapshot is the state after a given log entry. The control thread applies the entries in order, so
 right after each one, the core is in exactly that state. The state is copied at that point, and a
 worker writes the copy while the run continues.
 
-Before that, the mergers *fold* each fragment: they add its increments to its last full copy, and
-write a new one. Then the old increments can be deleted. A snapshot is valid without this, since it
-lists each fragment's files. So nothing is folded until that pays (`FOLD_AT`), when the syncer
-stops, or when the disk has no room.
+A fragment is stored as a full copy plus one increment per merge. Before a snapshot, the mergers may
+*fold* each fragment: they add its increments to its full copy, and write a new full copy. Then the
+old increments can be deleted. A snapshot is valid without folding, since it lists each fragment's
+files. So folding is skipped while the increments are small (`FOLD_AT`), when the syncer is
+stopping, and when the disk has no room.
 
-The log gets the full copies before the snapshot is written. Otherwise a syncer that has just been
-replaced could delete the old copies, while the new owner has never heard of any others.
+The new full copies are recorded in the log before the snapshot is written. Otherwise a syncer that
+has just been replaced could delete the old copies, while its successor doesn't know the new ones.
 """
 
 from __future__ import annotations
@@ -56,10 +57,14 @@ MAX_ENTRIES = 2000
 """The maximum number of log entries between snapshots. A restart reads them all, and even an idle
 syncer writes one per second."""
 MIN_COPIES = 5
-"""What a long run needs on a crowded disk, in full copies: two kept, a new one, and increments."""
+"""The least disk space that a long run needs, in full copies of the model: two kept copies, a new
+copy, and the increments.
+"""
 BUCKET_S = 30.0
-"""In a bucket, nobody adds up increments for a late learner. So a snapshot is due after
-`KEPT_INCREMENTS` rounds, if that took this long: readers need time before old files are deleted."""
+"""In a bucket, a late learner has to download every increment since the last full copy. So a
+snapshot is due after `KEPT_INCREMENTS` rounds, but no sooner than this: readers need time before
+old files are deleted.
+"""
 SNAPSHOT_DELETED = (
     "the snapshot at {} of the budget was deleted: snapshots for rollbacks may only take a quarter "
     "of the free disk"
@@ -71,18 +76,24 @@ LOW_DISK_SPACE = (
 
 
 class _Capture(Struct, frozen=True):
-    """The run as of one entry."""
+    """A copy of the run's state right after one log entry, from which a worker writes a
+    snapshot.
+    """
 
     snapshot: Snapshot
-    """Complete, except for `kept`."""
+    """The snapshot, without its list of the snapshots to keep (`kept`)."""
     merged: int
+    """How many tokens are merged."""
     spent: int
+    """How much of the run's budget is merged."""
     trouble: str = ""
-    """Why a fragment couldn't be folded."""
+    """Why a fragment couldn't be folded; empty if there was no problem."""
 
 
 class Snapshots:
-    """Decides on the control thread when a snapshot is due. A worker writes one at a time."""
+    """Decides on the control thread when a snapshot is due, and has a worker write one at a
+    time.
+    """
 
     _mergers: MergerPool
 
@@ -90,7 +101,9 @@ class Snapshots:
         self.trouble = ""
         """Why the last snapshot couldn't be written; empty if it was."""
         self.disk_warnings: list[str] = []
-        """For the user: the run may take most of the free disk, or had to delete a snapshot."""
+        """Warnings for the user: the run may take most of the free disk, or had to delete a
+        snapshot.
+        """
         self.newest = newest
         self._context, self._blobs = context, context.log.blobs
         self._run: OpenRun | None = None
@@ -106,12 +119,14 @@ class Snapshots:
     def begin(self, run: OpenRun, mergers: MergerPool) -> None:
         """Start tracking a run."""
         self._run, self._mergers, self._last_s = run, mergers, run.state.now_s
-        # Otherwise a syncer that is restarted often would never fold.
+        # Count the earlier syncers' merges too, or a syncer that is restarted often would never
+        # fold.
         self._num_merges = sum(len(chain.needed) - 1 for chain in run.parameters.chains.values())
         if isinstance(self._blobs, FolderBlobs):
             self._check_disk(run, self._blobs.root)
 
     def _check_disk(self, run: OpenRun, folder: Path) -> None:
+        """Warn if a long run would take more than half of the available disk space."""
         needed_bytes = MIN_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
         chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
         own_bytes = sum(stored.num_bytes for chain in chains for stored in chain.needed)
@@ -127,7 +142,7 @@ class Snapshots:
         self._num_merges += 1
 
     def reached(self, entry_id: EntryId) -> None:
-        """The core has caught up with this entry: write a snapshot if one is due."""
+        """Start a snapshot if one is due. Called each time the core has applied a log entry."""
         assert self._run is not None, "entries are only reported once the run has begun"
         state = self._run.state
         length = state.workload.length.total(self._context.settings.run)
@@ -166,9 +181,11 @@ class Snapshots:
 
     @property
     def _last_spent(self) -> int:
+        """How much of the budget was merged at the newest snapshot."""
         return 0 if self.newest is None else self.newest.kept[-1].spent
 
     def _capture(self, run: OpenRun, entry_id: EntryId) -> _Capture:
+        """Copy the run's state, which must be exactly the state after the given entry."""
         context, parameters = self._context, run.parameters
         snapshot = Snapshot(
             entry=entry_id.entry,
@@ -195,8 +212,9 @@ class Snapshots:
     # ------------------------------------------------------------ on a worker
 
     def _fold_all(self, capture: _Capture) -> None:
-        """Fold all fragments, if that pays for one of them. The fragment with the most increments
-        goes first, because the disk may not have room for all copies.
+        """Fold all fragments if that is worthwhile for any of them, then continue with the
+        snapshot. The fragment with the most increments goes first, because the disk may not have
+        room for all copies.
         """
         chains = dict(capture.snapshot.chains)
         folded: list[Stored] = []
@@ -221,6 +239,7 @@ class Snapshots:
             self._write(capture)
 
     def _is_worth_folding(self, chains: dict[int, Chain]) -> bool:
+        """Whether any fragment's increments have grown large, compared with a full copy of it."""
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles
         increments_bytes = {
@@ -245,7 +264,9 @@ class Snapshots:
         return self._fold_if_room(fragment, chains)
 
     def _fold_if_room(self, fragment: int, chains: dict[int, Chain]) -> Stored:
-        """Raises DiskFull unless the copy, with its spares, leaves room for two more rounds."""
+        """Write a full copy of a fragment. Raises DiskFull unless the copy, with its parity files,
+        leaves room for two more rounds of increments.
+        """
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles[fragment]
         copy_bytes = bytes_of([*tiles, *tiles[: len(self._mergers.mergers)]], "fp32")
@@ -260,6 +281,7 @@ class Snapshots:
         return self._mergers.fold(fragment, chains[fragment], name)
 
     def _write(self, capture: _Capture) -> None:
+        """Write a snapshot, delete the files that it makes unnecessary, and report the outcome."""
         trouble = capture.trouble
         try:
             snapshot = self._with_kept(capture)
@@ -289,13 +311,13 @@ class Snapshots:
         return sys.maxsize
 
     def make_room(self) -> None:
-        """The disk is short: keep only the models of the newest and the permanent snapshots."""
+        """Free disk space by keeping only the models of the newest and the permanent snapshots."""
         if self.newest is not None and self.newest is not self._trimmed:
             with suppress(StoreError):  # the write that needs the room reports the trouble
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)
 
     def _with_kept(self, capture: _Capture) -> Snapshot:
-        """The snapshot with the list of those to keep, including itself."""
+        """Return the captured snapshot with its list of the snapshots to keep, itself included."""
         retention, snapshot = self._retention, capture.snapshot
         chains = snapshot.chains
         milestone = retention.milestone(self._last_spent, capture.spent)
@@ -329,13 +351,15 @@ class Snapshots:
     # ------------------------------------------------------------ on the control thread again
 
     def _folded(self, folded: list[Stored], capture: _Capture) -> None:
-        """The log has the full copies. `reached` comes next, unless the syncer is stopping."""
+        """Start using the new full copies, now that they are in the log. The next call of `reached`
+        writes the snapshot, unless the syncer is stopping.
+        """
         assert self._run is not None, "a snapshot is of a run"
         for full in folded:
             self._run.parameters.fold(place_of(full.name)[0], full)
         self._folded_capture = capture
 
     def _finished(self, trouble: str) -> None:
-        """The worker has finished. After a failure, the next snapshot is due soon."""
+        """Record the outcome of a snapshot. A failure counts as a merge, so that it is retried."""
         self.trouble, self._under_way = trouble, False
         self._num_merges += int(bool(trouble))

@@ -1,4 +1,7 @@
-"""Decides when a standby takes over: when nothing new appears in the run's log.
+"""Decides when a standby syncer takes over a run: when nothing new appears in the run's log.
+
+The active syncer (the run's *owner*) writes a log entry at least every second, so the log is also
+its heartbeat. `main.py` polls an `OwnerWatch`, and acts on the `Turn` that it returns.
 
 Two standbys may decide this at the same time. Whichever writes the next log entry gets the run. If
 the first syncer was alive after all, it notices the takeover and stops, and nothing is lost.
@@ -19,24 +22,29 @@ from atoll.common.store.log.reader import Cursor, Trimmed, read_run
 SILENCE_S = 5.0
 """A syncer that is silent for this long counts as gone. An idle one writes every second."""
 ROLLBACK_S = 600.0
-"""The same limit for `atoll rollback`, which only writes an entry between two tiles."""
+"""Replaces `SILENCE_S` while `atoll rollback` owns the run, because that command only writes an
+entry between two tiles.
+"""
 POLL_S = 0.5
 
 WAIT, TRY, OVER = "wait", "try", "over"
+"""What a standby can do: keep waiting, try to take over, or exit because the run is over."""
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """What to do now, and why. `entry` is the last one in the log; 0 if there is none."""
+    """What a standby should do now, and why."""
 
     action: str
+    """`WAIT`, `TRY` or `OVER`."""
     entry: int
+    """The number of the last log entry; 0 if there is none, or the log can't be read."""
     why: str
 
 
 @dataclass
 class OwnerWatch:
-    """Watches a run's log."""
+    """Follows a run's log, to tell whether the syncer that owns the run is still alive."""
 
     blobs: Blobs
     silence_s: float = SILENCE_S

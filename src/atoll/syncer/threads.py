@@ -1,12 +1,12 @@
 """The syncer's threads: one for decisions, one for the log, and workers for everything slow.
 
-    ControlThread   an event loop with the core, its timer, and all connections
+    ControlThread   an event loop with the core (the state machine), its timer, and all connections
     Workers         wait for the mergers and the store, so that heartbeats aren't delayed
-    LogThread       writes the run's log
+    LogThread       writes the run's log, the durable record of all merges and decisions
 
 A merge passes through all three. The core orders it on the control thread. A worker has the mergers
-compute it, and calls `LogThread.write(facts, then)`. Once the entry is on disk, `then` runs on the
-control thread, and tells the core.
+compute it, and calls `LogThread.write(facts, then)`. Once the log entry is on disk, the callback
+`then` runs on the control thread, and tells the core.
 
 An unexpected error on any of these threads stops the service (`on_fatal`), because its state may be
 wrong from then on.
@@ -41,10 +41,13 @@ BULK_THREADS = 4
 MAX_CHECKS = 32
 """How many uploads the mergers may read from a bucket at once."""
 IDLE_S = 1.0
+"""If there is nothing to write for this long, the log gets an empty entry as a heartbeat."""
 RETRY_S = 1.0
 """How long to wait before retrying a failed write, e.g. on a full disk."""
 FROZEN_S = 5.0
-"""After a pause this long between two entries, the run may have been deleted and created again."""
+"""After a pause this long between two log entries, check that the store still holds the same run.
+It may have been deleted and created again in the meantime.
+"""
 PATIENCE_S = 20.0
 """How long a request waits for the disk. After that, the client has to retry."""
 
@@ -67,7 +70,9 @@ class ControlThread:
         self._on_fatal = on_fatal
         self.next_deadline_s: Callable[[], float] = lambda: NEVER
         self.tick: Callable[[], None] = lambda: None
-        """Called whenever `next_deadline_s` has passed. The driver sets both once it has a core."""
+        """Called whenever `next_deadline_s` has passed. The driver sets both callbacks once it has
+        a core.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._armed_s = NEVER
         self._is_dead = False
@@ -123,7 +128,7 @@ class ControlThread:
         return future
 
     async def answer(self, function: Callable[..., T], *args: object) -> T:
-        """Like `ask`, but awaitable."""
+        """Run a function on the control thread and await its result. See `ask`."""
         return await asyncio.wrap_future(self.ask(function, *args))
 
     def _run(self) -> None:
@@ -154,9 +159,11 @@ class Workers:
     def __init__(self, on_fatal: Callable[[Exception], None]) -> None:
         self.bulk = thread_pool("bulk", BULK_THREADS)
         self.checks = thread_pool("check", MAX_CHECKS)
-        """For checking uploads, which may take long."""
+        """The pool for checking uploads, which can be slow if they are read from a bucket."""
         self.merge = thread_pool("merge", 1)
-        """One fragment at a time, because its tiles keep all cores busy."""
+        """The pool for merges. It has one thread, because a single fragment keeps all cores
+        busy.
+        """
         self.snapshot = thread_pool("snapshot", 1)
         self.stopping = threading.Event()
         """Set when the service stops. Threads that are waiting for disk space then give up."""
@@ -193,18 +200,21 @@ class EntryId:
 
 @dataclass(frozen=True)
 class _QueuedWrite:
+    """Facts that wait to be written, and the callback to run once they are on disk."""
+
     facts: Sequence[Fact]
     then: Callable[[], None]
     done: Future[None] = field(default_factory=Future)
 
 
 class LogThread:
-    """Writes the run's log. A fact only takes effect once it is in the log.
+    """Writes the run's log. A *fact*, such as a new version, only takes effect once it is in the
+    log.
 
-    Facts that come in while an entry is being written go into the next one, so a slow store means
-    longer entries, not a longer queue. An idle syncer writes an empty entry every second. That
-    tells standbys that it is alive. It is also how a syncer that was frozen finds out that another
-    one has taken over.
+    Facts that arrive while an entry is being written go into the next entry, so a slow store means
+    longer entries, not a longer queue. An idle syncer writes an empty entry every second, which
+    tells standbys that it is alive. It is also how a syncer that was suspended finds out that
+    another syncer has taken over.
     """
 
     def __init__(
@@ -224,7 +234,7 @@ class LogThread:
         self.on_entry: Callable[[EntryId], None] = lambda _: None
         """Called on the control thread once all the facts in an entry have been applied."""
         self.usage: Usage | None = None
-        """Goes into every entry from now on."""
+        """The run's cost so far. `Bill` updates it, and it is written with every entry."""
         self._writer = writer
         self._run_id = run_id
         self._wrote_at = time.time()  # the monotonic clock stops while a laptop sleeps
@@ -239,7 +249,7 @@ class LogThread:
 
     @property
     def last_entry(self) -> EntryId:
-        """The last entry."""
+        """The number and digest of the last entry that was written."""
         return EntryId(self._writer.number, self._writer.digest)
 
     def start(self) -> None:
@@ -259,7 +269,9 @@ class LogThread:
         return waiting.done
 
     def wait_for(self, written: Future[None]) -> None:
-        """Wait for a `write`, on a worker that is handling a request. Raises Refusal."""
+        """Block until a `write` has completed. For workers that are handling a request: it raises
+        Refusal if the disk is failing or too slow.
+        """
         try:
             written.result(0.0 if self.trouble else PATIENCE_S)
         except TimeoutError:
@@ -276,7 +288,7 @@ class LogThread:
             self.wait_for(self._timed_out_write)
 
     def new_name(self, fragment: int, version: int, form: str) -> str:
-        """A name for a version's files that no syncer has used before."""
+        """Return a name for a version's files that no syncer has used before."""
         return version_name(fragment, version, self.epoch, next(self._numbers), form)
 
     def finish(self) -> None:
@@ -285,7 +297,9 @@ class LogThread:
         self._thread.join()
 
     def close(self, has_ended: bool) -> None:
-        """After `finish`: tell standbys that this syncer has stopped."""
+        """Record in the log that this syncer has stopped, for the standbys. Call it after
+        `finish`.
+        """
         try:
             self._writer.append([Stopped(has_ended)], self.usage)
         except StoreError as error:
@@ -303,7 +317,9 @@ class LogThread:
         self._refuse_all()
 
     def _write_next(self) -> bool:
-        """Write one entry, retrying until it succeeds. Returns False if it was the last."""
+        """Write one entry, retrying until it succeeds. Returns False once `finish` has been
+        called.
+        """
         waiting, more_to_come = self._take_queued()
         usage = self.usage  # a retry has to write the same bytes
         while waiting or more_to_come:
@@ -328,7 +344,9 @@ class LogThread:
         return more_to_come
 
     def _take_queued(self) -> tuple[list[_QueuedWrite], bool]:
-        """Take all queued writes, waiting up to `IDLE_S`. The flag is False after `finish`."""
+        """Return all queued writes, waiting up to `IDLE_S` for the first, and whether more may
+        follow.
+        """
         found: list[_QueuedWrite] = []
         try:
             item = self._queue.get(timeout=IDLE_S)
@@ -340,6 +358,7 @@ class LogThread:
         return found, False
 
     def _refuse_all(self) -> None:
+        """Fail all queued writes, and make `write` fail later ones."""
         self._is_over = True
         with suppress(queue.Empty):
             while True:
@@ -354,6 +373,7 @@ class LogThread:
     # ------------------------------------------------------------ on the control thread
 
     def _apply_written(self, written: list[_QueuedWrite], entry_id: EntryId) -> None:
+        """Run the callbacks of the writes in an entry that is now on disk."""
         for write in written:
             try:
                 write.then()

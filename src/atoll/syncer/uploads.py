@@ -1,11 +1,13 @@
 """Keeps track of uploads, and limits the memory that they take in all mergers together.
 
-The layout and the run's codec limit an upload's size, and that is reserved before any merger takes
-a byte of it. Version 0 takes none, because it goes straight to the store. The bytes themselves are
-never here. Everything runs on the control thread.
+An upload is one fragment of a pseudo-gradient, or of the initial weights (version 0). Its maximum
+size follows from the layout and the run's codec, and is reserved here before any merger accepts a
+byte. Version 0 needs no memory, because it goes straight to the store. This module only does the
+bookkeeping: the mergers hold the bytes. Everything runs on the control thread.
 
-Guests must not be able to stop a run by beginning uploads. So all of them together get half of the
-memory, and their unfinished uploads make way when a trusted learner needs the memory.
+Guests (untrusted learners) must not be able to block a run by starting uploads. So all guests
+together get half of the memory, and their unfinished uploads are dropped when a trusted learner
+needs the memory.
 """
 
 from __future__ import annotations
@@ -24,15 +26,16 @@ from atoll.syncer import Refusal
 from atoll.syncer.merger.orders import UploadId
 
 FATES_KEPT = 4096
+"""How many dropped uploads are remembered with their *fate*, the reason why they were dropped."""
 MERGED = Reason("merged")
 
 UploadKey = tuple[PseudoGradientId, int]
-"""A pseudo-gradient, and the fragment's number."""
+"""A pseudo-gradient's ID, and the fragment's number."""
 
 
 @dataclass(eq=False)
 class Reserved:
-    """One upload. `sealed` means complete, checked, and handed to the core."""
+    """The memory reservation and the progress of one upload."""
 
     key: UploadKey
     upload: UploadId
@@ -42,9 +45,11 @@ class Reserved:
     is_guest: bool
     touched_s: float = field(default_factory=time.monotonic)
     num_arriving: int = 0
-    """How many of its tiles are on their way right now."""
+    """How many of the upload's tiles are being received right now."""
     checking: asyncio.Task[Committed] | None = None
+    """The task that is checking the upload after its commit, if one is running."""
     sealed: bool = False
+    """Whether the upload is complete, checked, and handed to the core."""
 
     @property
     def id(self) -> PseudoGradientId:
@@ -52,7 +57,7 @@ class Reserved:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether it is arriving, being checked, or waiting for a merge."""
+        """Whether the upload is arriving, being checked, or waiting for a merge."""
         return self.num_arriving != 0 or self.checking is not None or self.sealed
 
 
@@ -73,9 +78,11 @@ class Uploads:
         return self._by_key.get(key)
 
     def open(self, key: UploadKey, num_bytes: int, guest: str = "", into: str = "") -> Reserved:
-        """Reserve memory for a new upload. It replaces unfinished uploads of that learner's older
-        pseudo-gradients of the same fragment. Raises Refusal if there is no room. `guest` is the
-        name on the invite. For `into`, see `UploadId`.
+        """Reserve memory for a new upload. Raises Refusal if there is no room.
+
+        This drops the learner's unfinished uploads of older pseudo-gradients of the same fragment.
+        For a guest, `guest` is the name on its invite. For version 0, `into` is its name in the
+        store.
         """
         id, fragment = key
         unfinished = [
@@ -84,8 +91,8 @@ class Uploads:
             if not other.sealed
             and (other.id.learner, other.upload.fragment) == (id.learner, fragment)
         ]
-        # Otherwise pseudo-gradients sent in descending order would pile up. Learners send two at
-        # most.
+        # An honest learner sends at most two at once. Without this check, pseudo-gradients sent in
+        # descending order would pile up.
         if len([other for other in unfinished if _order(other) > _order(id)]) >= 2:
             raise Refusal(409, "replaced", "a newer pseudo-gradient has replaced it")
         for other in unfinished:
@@ -129,14 +136,16 @@ class Uploads:
                 self.drop(key)
 
     def tile_is_over(self, upload: int) -> None:
-        """A tile of the upload with this number has arrived, or has broken off."""
+        """Record that the transfer of one of an upload's tiles has ended, successfully or not."""
         reserved = self._by_number.get(upload)
         if reserved is not None:
             reserved.num_arriving -= 1
             reserved.touched_s = time.monotonic()
 
     def drop(self, key: UploadKey, fate: Reason | None = None) -> None:
-        """Free an upload's memory. A `fate` is remembered for repeated requests."""
+        """Free an upload's memory. If `fate` is given, it is remembered to answer repeated
+        requests.
+        """
         reserved = self._by_key.pop(key, None)
         if reserved is not None:
             del self._by_number[reserved.upload.number]
@@ -154,14 +163,16 @@ class Uploads:
                 self.drop(key)
 
     def drop_initial(self, fragment: int) -> None:
-        """Version 0 of a fragment is saved: drop what slower learners have sent of it."""
+        """Drop other learners' uploads of a fragment's version 0, once one upload has been
+        saved.
+        """
         for key, reserved in list(self._by_key.items()):
             is_obsolete = reserved.upload.into and reserved.upload.fragment == fragment
             if is_obsolete and not reserved.checking:  # a check drops its upload itself
                 self.drop(key)
 
     def fate(self, key: UploadKey) -> Reason | None:
-        """What became of a dropped upload, if that is known."""
+        """Why an upload was dropped; None if that isn't known."""
         return self._fates.get(key)
 
     def forget_idle(self, before_s: float) -> list[UploadKey]:
@@ -176,7 +187,7 @@ class Uploads:
         return idle
 
     def sizes(self) -> dict[str, int]:
-        """For the status page."""
+        """The memory in use and the numbers of uploads, for the status."""
         sealed = len([reserved for reserved in self._by_key.values() if reserved.sealed])
         return {
             "limit_bytes": self.limit_bytes,

@@ -1,7 +1,11 @@
-"""The maths: how a model is split into fragments and tiles, and how tiles are merged.
+"""The tensor maths: how a model is split into fragments and tiles, and how tiles are encoded and
+merged.
 
-No result depends on I/O, a clock or randomness. What this package exports works without torch.
-`tiles.py` says what a tile is, and `merge.py` what happens to it.
+A *fragment* is the part of the model that is merged in one round (`layout.py`). A *tile* is a chunk
+of a fragment that is sent and stored as one file (`tiles.py`). `merge.py` has the merge rules.
+
+No result depends on I/O, a clock or randomness. The names that this package exports work without
+torch.
 """
 
 from atoll.tensors.layout import Layout, first_difference

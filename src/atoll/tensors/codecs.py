@@ -1,4 +1,6 @@
-"""Codecs: flat fp32 values <-> the bytes that are sent.
+"""The codecs that compress flat fp32 values into the bytes that are sent and stored, and back.
+
+The integer codecs quantize in blocks: each value is an integer *code* times its block's *scale*.
 
     fp32   4 bytes per value
     bf16   2 bytes per value, round to nearest even
@@ -64,7 +66,9 @@ def encode(codec: Codec, flat: Tensor, out: Tensor | None = None) -> Tensor:
 
 
 def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start: int) -> None:
-    """Encode values into a split payload, from `start` on. A block has to begin there."""
+    """Encode values into the `arrays` of a payload (see `split`), from position `start` on. `start`
+    must be at the beginning of a block.
+    """
     if codec in ("fp32", "bf16"):
         arrays[0][start : start + len(values)] = values
         return
@@ -83,7 +87,9 @@ def encode_range(codec: Codec, values: Tensor, arrays: tuple[Tensor, ...], start
 
 
 def _rounded(blocks: Tensor, largest_code: int) -> tuple[Tensor, Tensor]:
-    """Scales and codes that give each block's largest value the largest code."""
+    """Quantize symmetrically: return scales and codes such that each block's largest absolute value
+    gets `largest_code`.
+    """
     scale = blocks.abs().amax(dim=-1) / largest_code
     scale[scale < SMALLEST_SCALE] = 0.0
     divisor = torch.where(scale == 0, torch.inf, scale)
@@ -103,7 +109,8 @@ def _four_levels(blocks: Tensor) -> tuple[Tensor, Tensor]:
     typical = fine.square().sum(-1).clamp_(min=1) / fine.abs().sum(-1).clamp_(min=1)
     spacing = torch.where(fine.amax(-1) > -fine.amin(-1), -typical, typical) * INT2_SPACING
     codes = fine.div(spacing.unsqueeze(-1)).round_().clamp_(-2, 1)
-    # The least-squares scale. What is left for later rounds is then always less than the block.
+    # Use the least-squares scale. The rounding error, which is carried into later rounds, is then
+    # always smaller than the block itself.
     fit = (codes * fine).sum(-1) / codes.square().sum(-1).clamp_(min=1)
     scale = fine_scale * fit
     scale[scale.abs() < SMALLEST_SCALE] = 0.0
@@ -111,7 +118,7 @@ def _four_levels(blocks: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _packed_codes(codec: Codec, codes: Tensor) -> Tensor:
-    """Blocks of int8 codes, with several in each byte."""
+    """Pack blocks of codes from one per int8 into the codec's number of bits."""
     if codec == "int8":
         return codes
     bits = BITS[codec]
@@ -146,7 +153,7 @@ def decode_range(
 
 
 def unpacked_codes(codec: Codec, codes: Tensor) -> Tensor:
-    """Blocks of codes, with one int8 for each value."""
+    """Unpack blocks of codes into one int8 for each value."""
     if codec == "int8":
         return codes
     # Move each code to the top of its byte, and then down again, which keeps its sign.

@@ -1,4 +1,4 @@
-"""Describes a torch model: which of its tensors are merged, with names and shapes.
+"""Describes a torch model for its `Layout`: which tensors are merged, with names and shapes.
 
 Two learners with the same model get the same description, whatever wrappers, dtypes or devices they
 use. The model isn't changed.
@@ -114,7 +114,7 @@ def canonical_names(names: Sequence[str]) -> list[str]:
 
 
 def _without_tied_duplicates(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
-    """Each of several tied tensors only once, under its first name."""
+    """Keep only the first name of each set of tied tensors."""
     first: dict[object, tuple[str, Tensor]] = {}
     for name, tensor in named:
         first.setdefault(_identity(tensor), (name, tensor))
@@ -122,7 +122,9 @@ def _without_tied_duplicates(named: Iterable[tuple[str, Tensor]]) -> list[tuple[
 
 
 def specs_of_tensors(tensors: Mapping[str, Tensor], embeddings: Container[str]) -> list[TensorSpec]:
-    """Like `describe`, for the given tensors. All of them are merged."""
+    """Describe tensors that don't come from a module. All of them are merged, and `embeddings`
+    names the tensors that are embeddings.
+    """
     tables = {_identity(tensor) for name, tensor in tensors.items() if name in embeddings}
     return [
         _spec(name, tensor, _identity(tensor) in tables, is_buffer=False)
@@ -133,8 +135,8 @@ def specs_of_tensors(tensors: Mapping[str, Tensor], embeddings: Container[str]) 
 def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
     """A frozen tensor's digest (`frozen.py`). The same values have the same digest in every dtype.
 
-    A base model may have 70 billion frozen values, so several threads hash slices of the tensor.
-    If it is sharded, all processes have to call this. Without `is_wanted`, a process only helps to
+    A base model may have 70 billion frozen values, so several threads hash slices of the tensor. If
+    it is sharded, all processes have to call this. With `is_wanted=False`, a process only helps to
     gather the tensor, and gets an empty digest.
     """
     if tensor.is_meta:
@@ -159,6 +161,8 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
 
 
 def _precision_of(slices: Sequence[Tensor]) -> str:
+    """Which 16-bit dtypes hold all values exactly. See `FrozenDigest.precision`."""
+
     def fits(values: Tensor, dtype: torch.dtype) -> bool:
         return values.dtype == dtype or torch.equal(values.to(dtype).float(), values.float())
 
@@ -169,6 +173,9 @@ def _precision_of(slices: Sequence[Tensor]) -> str:
 
 @contextmanager
 def _gathered(tensor: Tensor) -> Iterator[Tensor]:
+    """Provide the whole tensor, gathering it if it is a DTensor or sharded by DeepSpeed's
+    ZeRO-3.
+    """
     if hasattr(tensor, "ds_shape"):
         with sys.modules["deepspeed"].zero.GatheredParameters(tensor):
             yield tensor
@@ -210,7 +217,9 @@ def _floating_persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor
 
 
 def _is_frozen_and_quantized(layer: nn.Module) -> bool:
-    """GPTQ and AWQ layers have the buffers `qweight` and `scales`, others an 8-bit weight."""
+    """Whether a layer is quantized and not trained. GPTQ and AWQ layers have the buffers `qweight`
+    and `scales`; other quantized layers have an 8-bit weight.
+    """
     own = dict([*layer.named_parameters(recurse=False), *layer.named_buffers(recurse=False)])
     if any(tensor.requires_grad for tensor in own.values()):
         return False
@@ -247,18 +256,20 @@ def shape_of(tensor: Tensor) -> tuple[int, ...]:
 
 
 def num_values(tensors: Mapping[str, Tensor]) -> int:
-    """How many these tensors have together, also if they are sharded."""
+    """The total number of values in these tensors, counting sharded tensors in full."""
     return sum(prod(shape_of(tensor)) for tensor in tensors.values())
 
 
 def place_of(tensor: Tensor) -> int:
-    """A tensor's address, which tied ones share. Empty ones have none, so they get their id."""
+    """A key for a tensor's memory, which tied tensors share: its address, or its id if it is
+    empty.
+    """
     address = local_shard(tensor).data_ptr() if tensor.numel() else 0
     return address or id(tensor)
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Whether it is a DTensor."""
+    """Whether a tensor is a DTensor."""
     return hasattr(tensor, "full_tensor")
 
 

@@ -1,15 +1,16 @@
-"""Chooses between torch's kernels and the fused ones, by how much work a process has.
+"""Chooses between torch's kernels (`kernels.py`) and the faster numba kernels (`fused.py`).
 
-Both give the same bits, so a process can change over at any time, and needn't wait:
+Callers use `FASTEST`, which counts the values that it processes. Both implementations give bitwise
+identical results, so it can switch at any time, and never has to wait for the compiler:
 
-    little work   torch's kernels. The fused ones would take a second and 100 MB to load
-    much work     still torch's, while a child process fills numba's cache. On a machine's first
-                  run, that means compiling for some seconds
-    then          the next caller imports the fused kernels. If that or the child fails, torch's
-                  stay, with a warning
+1. With little work, it uses torch. The numba kernels would take a second and 100 MB to load.
+2. With much work, it starts a child process that fills numba's cache, and still uses torch. On a
+   machine's first run, the child compiles for some seconds.
+3. Once the child is done, the next call imports the numba kernels. If the import or the child
+   fails, it logs a warning and stays with torch.
 
-A thread can't do the child's part: numba compiles in Python, and would take the interpreter lock
-from the training thread. And a broken numba could crash the process.
+A thread can't replace the child: numba compiles in Python, and would take the GIL from the training
+thread. And a broken numba could crash the process.
 """
 
 from __future__ import annotations
@@ -32,9 +33,13 @@ from atoll.tensors.kernels import Kernels, Rates, Term
 from atoll.tensors.tile_files import TileFile
 
 BUSY_NUMEL, PERIOD_S = 1 << 28, 60.0
-"""Much work is this many values in this time. They take torch about a second."""
+"""Switch to numba once this many values are processed within this time. They take torch about a
+second.
+"""
 SMALLEST_STEP_NUMEL = 1 << 17
-"""Even a tiny `step_` takes torch as long as this many values. `rda` makes one for each tensor."""
+"""A call of `step_` counts as at least this many values, because of torch's overhead per call. The
+`rda` rule makes one call for each tensor.
+"""
 PASSES_PER_ROUND = 4
 """A round passes every parameter through the kernels at least this often."""
 COMPILE = [sys.executable, "-P", "-m", "atoll.tensors.precompile"]
@@ -47,16 +52,17 @@ log = logging.getLogger("atoll.kernels")
 
 
 class FastestKernels:
-    """See `Kernels`. Any thread may use it."""
+    """Implements `Kernels` with the fastest kernels that are ready. Any thread may use it."""
 
     def __init__(self) -> None:
         self.trouble = ""
-        """Why the fused kernels can't be used; empty if nothing is known against them."""
+        """Why the fused kernels can't be used; empty unless loading them has failed."""
         self._fused: Kernels | None = None
         self._child: _Compiler | None = None
         self._period_began_s, self._numel = time.monotonic(), 0
         self._lock = threading.RLock()
-        # A loader's worker that is forked in the middle of an import could never import numba.
+        # Hold the lock while forking. A DataLoader worker that is forked in the middle of the
+        # import could never import numba.
         lock = self._lock
         os.register_at_fork(
             before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
@@ -67,7 +73,7 @@ class FastestKernels:
         self._kernels_for(PASSES_PER_ROUND * num_parameters)
 
     def settle(self) -> None:
-        """If the fused kernels are on their way, wait for them. This is for measurements."""
+        """If the fused kernels are being compiled, wait until they are in use. For benchmarks."""
         if self._child is not None:
             self._child.process.wait()
             self._kernels_for(0)
@@ -98,7 +104,7 @@ class FastestKernels:
         self._kernels_for(numel).step_(momentum, terms, rates, out, span)
 
     def _kernels_for(self, numel: int) -> Kernels:
-        """The kernels for a call with this many values."""
+        """Count a call with this many values, and return the kernels to use for it."""
         if self._fused is None and self._lock.acquire(blocking=False):
             try:
                 self._advance(numel)
@@ -110,6 +116,9 @@ class FastestKernels:
         return self._fused or cast(Kernels, kernels)
 
     def _advance(self, numel: int) -> None:
+        """Start the compiler if there is enough work, or import the fused kernels if it has
+        finished.
+        """
         if self._fused is not None or self.trouble:
             return
         if self._child is None:
@@ -124,7 +133,9 @@ class FastestKernels:
 
 
 class _Compiler:
-    """The child process. It exits when its input is closed, so it never outlives this one."""
+    """The child process that compiles the kernels (`precompile.py`). It exits when its standard
+    input is closed, so it never outlives its parent.
+    """
 
     def __init__(self) -> None:
         self._output = tempfile.TemporaryFile()  # noqa: SIM115  # a pipe could fill up
@@ -139,7 +150,7 @@ class _Compiler:
         )
 
     def has_succeeded(self) -> bool:
-        """False while it runs. Raises RuntimeError if it has failed."""
+        """Whether the child has finished compiling. Raises RuntimeError if it has failed."""
         if self.process.poll() is None:
             return False
         with self.process, self._output:
@@ -151,4 +162,4 @@ class _Compiler:
 
 
 FASTEST = FastestKernels()
-"""One for the process, like the import that it makes."""
+"""The process-wide instance that all callers use."""

@@ -1,8 +1,8 @@
-"""Copies fragments out of a model (`gather`) and back into it (`scatter_`).
+"""Copies a fragment out of a model as a flat fp32 vector (`gather`), and back into it (`scatter_`).
 
-The model may have any floating-point dtype and device. A flat fragment is fp32. `scatter_` writes
-in place, and changes only the fragment's rows. A bf16 model rounds the values, so a `gather` after
-it gives the rounded ones.
+A fragment is a set of row ranges of the model's tensors (`layout.py`). The model may have any
+floating-point dtype and device. `scatter_` writes in place, and changes only the fragment's rows. A
+bf16 model rounds the values, so a later `gather` returns the rounded values.
 """
 
 from __future__ import annotations

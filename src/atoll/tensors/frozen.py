@@ -1,7 +1,8 @@
 """Tells whether two sites have the same frozen tensor, even if they have rounded it differently.
 
-A new card loads a checkpoint in bf16, and an old one in fp16. Neither can compute the other's
-values, so a frozen tensor's digest has three parts, `SHA256:PRECISION:SAMPLE`:
+Frozen tensors aren't merged, so all sites must have loaded the same values. But a new GPU loads a
+checkpoint in bf16, and an old GPU in fp16. Neither can compute the other's values, so a frozen
+tensor's digest has three parts, `SHA256:PRECISION:SAMPLE`. Two digests are compared like this:
 
     the same precision      the hashes decide, so one changed value is noticed
     another precision       a sample of the values has to agree, within the error of rounding
@@ -28,15 +29,18 @@ _SAMPLE = struct.Struct(f"<{SAMPLE_SIZE}f")
 
 
 class FrozenDigest(NamedTuple):
-    """A tensor that isn't floating-point only has a hash."""
+    """The parts of a frozen tensor's digest. A tensor that isn't floating-point only has a hash."""
 
     sha256: str
     precision: str | None = None
-    """Which of bf16 and fp16 hold all values exactly, such as "bf16+fp16"; or else "fp32"."""
+    """Which of bf16 and fp16 hold all values exactly, such as "bf16+fp16"; "fp32" if neither
+    does.
+    """
     sample: tuple[float, ...] = ()
+    """`SAMPLE_SIZE` of the values, from positions that depend only on the tensor's shape."""
 
     def text(self) -> str:
-        """For the layout."""
+        """The digest as a string, as it is stored in the layout."""
         if self.precision is None:
             return self.sha256
         sample = base64.b64encode(_SAMPLE.pack(*self.sample)).decode()
@@ -44,7 +48,9 @@ class FrozenDigest(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> FrozenDigest:
-        """Any other text counts as a hash. It may come from a stranger."""
+        """Parse the result of `text`. Never raises: any other string is taken to be a plain
+        hash.
+        """
         try:
             sha256, precision, sample = text.split(":")
             return cls(sha256, precision, _SAMPLE.unpack(base64.b64decode(sample)))
@@ -53,7 +59,7 @@ class FrozenDigest(NamedTuple):
 
 
 def is_same_tensor(one_text: str, other_text: str) -> bool:
-    """Whether two digests are those of one tensor of a checkpoint."""
+    """Whether two digests describe the same tensor, apart from rounding or quantization."""
     one, other = FrozenDigest.read(one_text), FrozenDigest.read(other_text)
     if one.sha256 == other.sha256 or QUANTIZED in (one_text, other_text):
         return True

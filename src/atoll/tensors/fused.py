@@ -1,7 +1,8 @@
-"""The kernels of `kernels.py` in numba: one pass over the values, with the same bits as torch.
+"""The numba implementation of `kernels.Kernels`: faster than torch, with bitwise identical results.
 
-The loops are in `fused_loops.py`. They don't hold the interpreter lock, and don't check bounds, so
-that is done here.
+Each kernel fuses several torch operations into one loop over the values. The loops are in
+`fused_loops.py`. They release the GIL and work on raw addresses without bounds checks, so these
+wrappers check the bounds, and convert the tensors to addresses.
 """
 
 from __future__ import annotations
@@ -72,20 +73,22 @@ def step_(
 
 
 def _file(file: TileFile, start: int, numel: int) -> tuple[int, int, int]:
-    """A file as the loops take it: its address, bits per value and number of values."""
+    """Describe a file for the loops: its address, bits per value and number of values. Also checks
+    that `numel` values from `start` on are aligned and within the file.
+    """
     assert start + numel <= file.size
     assert start % ALIGN == numel % ALIGN == 0
     return file.raw.data_ptr() + HEADER_BYTES, BITS[file.codec], file.size
 
 
 def _terms(terms: Sequence[Term], start: int, numel: int) -> tuple[Any, Any]:
-    """An array with a row for each `_file`, and one with the factors."""
+    """Describe a weighted sum for the loops: an array with one `_file` per row, and the factors."""
     files = np.array([_file(file, start, numel) for file, _ in terms], np.int64)
     return files.reshape(-1, 3), np.array([factor for _, factor in terms], np.float32)
 
 
 def _weights(values: Tensor, numel: int) -> Any:
-    """A model's values, in the form of a `_file`."""
+    """Describe a model's values for the loops, in the same form as `_file`."""
     assert values.is_cpu and values.is_contiguous()
     assert len(values) == numel and numel % ALIGN == 0
     return np.array([values.data_ptr(), 8 * values.element_size(), numel])

@@ -1,10 +1,14 @@
-"""The loops of `fused.py`. Importing this module compiles them, or reads them from numba's cache.
+"""The numba loops behind `fused.py`. Importing this module compiles them, or reads numba's cache.
 
-Each loop works on `ALIGN` values at a time, which stay in the processor's first cache. A file is
-passed as its address, bits per value and number of values, because the number of files varies from
-merge to merge. A model's values are passed like a file in bf16 or fp32.
+`kernels.py` and `codecs.py` have the same arithmetic in readable torch code, and the results must
+be bitwise identical. That is why every intermediate value is cast explicitly.
 
-It doesn't import torch, so that `fastest.py` can cheaply run it in a process of its own.
+Each loop works on `ALIGN` values at a time, which stay in the CPU's L1 cache. A file (an encoded
+tile) is passed as three integers: its address, bits per value and number of values. That is because
+the number of files varies from merge to merge. A model's values are passed like a file in bf16 or
+fp32.
+
+This module doesn't import torch, so that `precompile.py` can import it cheaply in a child process.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ if config.DISABLE_JIT:
 f32, i32, u32 = np.float32, np.int32, np.uint32
 TINY, BF16_NAN = f32(SMALLEST_SCALE), np.uint16(0x7FC0)
 ADDRESS, NUM_BITS, NUMEL = 0, 1, 2
-"""The places in the array that stands for a file."""
+"""The indices in the array of three integers that describes a file."""
 assert ALIGN == 256, "the loops below take two blocks of int4, or one of the other codecs"
 
 
@@ -45,20 +49,22 @@ def _kernel(signature: str) -> Any:
 
 @_inline
 def _widened(half: Any) -> Any:
-    """The fp32 value for the bits of a bf16 value."""
+    """Convert the bits of a bf16 value to fp32."""
     return u32(u32(half) << u32(16)).view(f32)
 
 
 @_inline
 def _to_bf16(value: Any) -> Any:
-    """Round to nearest even. A NaN only stays one if it came from bf16 or from arithmetic."""
+    """The bits of the nearest bf16 value, with ties to even. A NaN only stays NaN if it came from
+    bf16 or from arithmetic.
+    """
     raw = f32(value).view(u32)
     return np.uint16(u32(raw + u32(0x7FFF) + (u32(raw >> u32(16)) & u32(1))) >> u32(16))
 
 
 @_inline
 def _rounded(value: Any) -> Any:
-    """The nearest value that bf16 has, in fp32."""
+    """Round to bf16, and return the result in fp32."""
     return _widened(_to_bf16(value))
 
 
@@ -116,7 +122,9 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
 
 @_inline
 def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any) -> Any:
-    """Round a block to `codes`, and replace its values with what they decode to."""
+    """Quantize a block into `codes`, replace its values with what they decode to, and return the
+    block's scale.
+    """
     top = i32(0)
     for j in range(numel):  # as integers, the largest of the bit patterns may be found in any order
         top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
@@ -153,7 +161,9 @@ def _four_levels(values: Any, codes: Any) -> Any:
 
 @_inline
 def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
-    """Write values to a file, and replace them with what they decode to. `wide` is for scratch."""
+    """Encode `ALIGN` values into a file at position `at`, and replace them with what they decode
+    to. `wide` is scratch space for the unpacked codes.
+    """
     if file[NUM_BITS] == 4:
         scales, codes = _blocks(file, at)
         for block in range(2):
@@ -185,7 +195,7 @@ def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
 
 @_kernel("void(int64, int8[:, ::1], int32[::1])")
 def code_squares(bits: int, codes: Any, out: Any) -> None:
-    """See `Kernels.code_squares`."""
+    """For each block, write the sum of its squared codes to `out`. See `Kernels.code_squares`."""
     for block in range(len(out)):
         total = i32(0)
         if bits == 4:
@@ -206,7 +216,7 @@ def code_squares(bits: int, codes: Any, out: Any) -> None:
 
 @_kernel("void(float32[::1], int64[:, ::1], float32[::1], int64)")
 def add(out: Any, files: Any, factors: Any, start: int) -> None:
-    """See `Kernels.add_`."""
+    """Add a weighted sum of files to `out`. See `Kernels.add_`."""
     for first in range(0, len(out), ALIGN):
         total = carray(_pointer(out.ctypes.data + 4 * first), ALIGN, f32)
         _add_chunk(total, files, factors, start + first)
@@ -214,7 +224,7 @@ def add(out: Any, files: Any, factors: Any, start: int) -> None:
 
 @_kernel("void(int64[::1], float32[::1], int64[::1], int64)")
 def cut(model: Any, published: Any, out: Any, start: int) -> None:
-    """See `Kernels.cut_`."""
+    """Encode `model - published` into the file `out`. See `Kernels.cut_`."""
     work, wide = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(0, len(published), ALIGN):
         old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
@@ -231,7 +241,9 @@ def cut(model: Any, published: Any, out: Any, start: int) -> None:
 
 @_kernel("void(int64[::1], float32[::1], int64[:, ::1], float32[::1], int64, float32[::1])")
 def install(out: Any, base: Any, files: Any, factors: Any, start: int, published: Any) -> None:
-    """See `Kernels.install_`."""
+    """Write `base` plus a weighted sum of files, minus `published`, to `out`. See
+    `Kernels.install_`.
+    """
     work, old = np.empty(ALIGN, f32), np.zeros(ALIGN, f32)
     for at in range(0, len(base), ALIGN):
         first = carray(_pointer(base.ctypes.data + 4 * at), ALIGN, f32)
@@ -254,7 +266,7 @@ def install(out: Any, base: Any, files: Any, factors: Any, start: int, published
 def step(
     momentum: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int
 ) -> None:
-    """See `Kernels.step_`."""
+    """Take the outer optimizer's step, and encode the increment into `out`. See `Kernels.step_`."""
     now, applied, ever = rates[0], rates[1], rates[2]
     work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(start, stop, ALIGN):

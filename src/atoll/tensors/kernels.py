@@ -1,8 +1,12 @@
-"""The loops over a tile's values, in torch. This is the reference.
+"""The element-wise loops of encoding and merging, in torch. This is the reference implementation.
 
-`fused.py` has the same ones for numba, several times as fast, and gives the same bits. That works
-because every multiplication and addition is rounded separately in fp32, in a fixed order. All other
-tensor work of a merge, a cut or an install is built from these. `fastest.py` chooses between them.
+They work on *tiles*, the chunks in which a fragment is sent. A learner uses them to *cut* (encode
+its change since the last published version) and to *install* (apply a new version). A merger uses
+them to add up pseudo-gradients, and to take the outer optimizer's step.
+
+`fused.py` has the same loops for numba, several times as fast, with bitwise identical results. That
+works because every multiplication and addition is rounded separately in fp32, in a fixed order.
+`fastest.py` chooses between the two.
 """
 
 from __future__ import annotations
@@ -18,12 +22,13 @@ from atoll.tensors.settings import OuterSettings
 from atoll.tensors.tile_files import TileFile
 
 Term = tuple[TileFile, float]
-"""A file, and the factor for its values."""
+"""One term of a weighted sum: an encoded tile, and the factor for its values."""
 
 
 class Rates(NamedTuple):
-    """The outer optimizer's step, with one number of state per value. That is the outer momentum,
-    in the form of what has yet to reach the published model. D is the merged pseudo-gradient.
+    """The three coefficients of the outer optimizer's step. The optimizer's state is one number per
+    value: the outer momentum, stored as the change that has yet to reach the published model. D is
+    the merged pseudo-gradient.
 
         increment = encode(now * D + applied * momentum)
         momentum  = ever * D + momentum - decode(increment)
@@ -40,16 +45,18 @@ class Rates(NamedTuple):
 
     @classmethod
     def of(cls, outer: OuterSettings) -> Rates:
-        """The rates for these settings."""
+        """The coefficients for this outer learning rate and momentum."""
         lr, mu = outer.lr, outer.momentum
         return cls(lr * (1 + mu), 1 - mu, lr / (1 - mu))
 
 
 class Kernels(Protocol):
-    """This module, or `fused.py`. Ranges begin and end at multiples of `tiles.ALIGN`."""
+    """The interface of this module and of `fused.py`. Ranges of values begin and end at multiples
+    of `tiles.ALIGN`.
+    """
 
     def code_squares(self, file: TileFile) -> Tensor:
-        """For each block of a file with scales, the sum of its squared codes, in int32."""
+        """For each block of a quantized file, the sum of its squared integer codes, in int32."""
 
     def add_(self, out: Tensor, terms: Sequence[Term], start: int = 0) -> None:
         """Add each file's values from `start` on, times its factor, to `out`."""

@@ -1,11 +1,12 @@
-"""The layout: which rows of which tensors are in which fragment, and where.
+"""The layout: how a model's tensors are divided into *fragments*, which are merged one at a time.
 
-Every learner computes the same layout from the names and shapes of its tensors. So it must never
-depend on the local dtype, device, memory addresses or the order of a set.
+A fragment is a flat vector made of *pieces*, and a piece is a range of rows of one tensor. A large
+tensor may be split over several fragments. Each row of each tensor is in exactly one fragment, and
+a fragment has no gaps (`Layout.check`).
 
-Each row of each tensor is in exactly one fragment, and a fragment has no gaps (`Layout.check`).
-
-A large tensor may be split over several fragments. Each fragment holds only its own *piece*.
+Every learner computes the layout from the names and shapes of its tensors, and can only join if the
+result matches the run's. So the layout must never depend on the local dtype, device, memory
+addresses or the order of a set.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
 
 MAX_LANES = 8
 TILES_PER_LANE = 32
-"""A lane has at least this many tiles' worth of values."""
+"""A model gets another lane (`Layout.num_lanes`) only if each then has this many tiles of
+values.
+"""
 
 
 @dataclass(frozen=True)
@@ -40,6 +43,7 @@ class Layout:
     frozen_digests: Mapping[str, str] = field(default_factory=dict)
     """The digest of each frozen tensor (`frozen.py`), by canonical name. They aren't merged."""
     tile_numel: int = TILE_NUMEL
+    """The maximum number of values in a tile, the unit in which fragments are sent (`tiles.py`)."""
 
     @classmethod
     def from_specs(
@@ -93,7 +97,7 @@ class Layout:
     @cached_property
     def tiles(self) -> tuple[tuple[Tile, ...], ...]:
         """The tiles of each fragment."""
-        # Each fragment begins with another merger, which evens out their work.
+        # Each fragment's first group goes to a different merger, which evens out their work.
         return tuple(
             tiles_of(fragment, self.tile_numel, first_group=number)
             for number, fragment in enumerate(self.fragments)
@@ -101,7 +105,9 @@ class Layout:
 
     @property
     def num_lanes(self) -> int:
-        """How many mergers can share this model on one machine: 1, 2, 4 or 8. A learner sends each
+        """How many *lanes* the tiles are divided into: 1, 2, 4 or 8.
+
+        This is the most mergers that can share the model on one machine. A learner sends each
         lane's tiles over separate connections, so it needn't know how many mergers there are.
         """
         num_tiles, num_lanes = self.numel // self.tile_numel, 1
@@ -115,7 +121,9 @@ class Layout:
         return hashlib.sha256(text.encode()).hexdigest()
 
     def comparable_to(self, run: Layout) -> Layout:
-        """This layout, for comparison with the run's: rounding and quantizing don't count."""
+        """A copy of this layout to compare with the run's. Frozen tensors that differ from the
+        run's only by rounding or quantization get the run's digest.
+        """
         frozen = dict(self.frozen_digests)
         for name, digest in run.frozen_digests.items():
             if name in frozen and is_same_tensor(frozen[name], digest):

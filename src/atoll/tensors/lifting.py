@@ -1,19 +1,19 @@
-"""Makes a change to a matrix about equally strong in all directions that it spans.
+"""The `lifted` merge rule: evens out the singular values of the averaged change to a weight matrix.
 
 Learners agree on a few directions much more than on the rest, so the mean of their work is much
 larger in those. Of 64 singular values, the largest may be ten times the mean, and half below a
 third of it. An outer step would overshoot in a few directions, and barely move in the others.
 
 `lifted` raises all singular values to about the level of the strong ones. AdamW's changes have a
-few strong directions, so they become longer. Muon's are flat already, and stay nearly as they are.
-So nobody has to know the optimizer (docs/decisions/recipe.md).
+few strong directions, so their norm grows. Muon's changes already have a flat spectrum, and stay
+nearly as they are. So the rule works without knowing the optimizer (docs/decisions/recipe.md).
 
-Changing every singular value would be slow. So only the leading directions are set one by one, and
-the rest is scaled as a whole. That takes three large matrix products. The directions come from one
-power iteration that starts with evenly spaced rows, so nothing is random.
+A full SVD would be slow. So only the leading directions are set one by one, and the rest is scaled
+as a whole. That takes three large matrix products. The directions come from one power iteration
+that starts with evenly spaced rows, so nothing is random.
 
-Products are in fp32, because torch is 3 to 50 times slower with bf16 on most processors. The result
-may differ between machines. That doesn't matter: only the syncer computes it.
+Products are in fp32, because torch is 3 to 50 times slower with bf16 on most CPUs. The result may
+differ between machines. That doesn't matter: only the syncer computes it.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ import torch
 from torch import Tensor
 
 ONE_IN = 4
-"""One direction in four is adjusted. Their share counts, not their number."""
+"""The leading quarter of the directions is adjusted one by one. It is a share rather than a fixed
+number, because the share is what matters for the result.
+"""
 WEAKEST = 0.01
 """Directions weaker than this fraction of the root mean square are rounding noise, and are left
 unchanged.
 """
 STRIP = 1024
-"""Products are done in strips of this many rows or columns. On one core, a matrix of a 12B model
-would hold up its fragment for ten seconds."""
+"""Products are done in strips of this many rows or columns, so that they can run in parallel. On
+one core, a matrix of a 12B model would hold up its fragment for ten seconds.
+"""
 
 Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
 """`map`, or something like it that uses several threads."""
@@ -40,7 +43,8 @@ Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
 
 @torch.no_grad()
 def lifted(matrix: Tensor, map_strips: Map = map) -> Tensor:
-    """With all singular values at their mean, weighted by energy: sum(s ** 3) / sum(s ** 2).
+    """Return the matrix with its singular values s evened out to their energy-weighted mean, sum(s
+    ** 3) / sum(s ** 2).
 
     The leading singular values are set to that level, and the others reach it on average.
     """

@@ -1,10 +1,13 @@
-"""The arithmetic of a merge, a few tiles at a time. It keeps no state and does no I/O.
+"""The arithmetic of a merge: averages the learners' pseudo-gradients, and takes the outer step.
 
-    each pseudo-gradient arrives  `measured`      its squared norm, tensor by tensor
-    the round has closed          `products`      how the pseudo-gradients agree; see `trust.py`
-    trust has given coefficients  `MergedTiles`   the merge rule, then the outer step
+A merger (`syncer/merger/`) calls it for a few *tiles* (chunks of a fragment, see `tiles.py`) at a
+time. It keeps no state and does no I/O. A merge has three stages:
 
-The rules are these.
+    a pseudo-gradient arrives     `measured`      its squared norm, tensor by tensor
+    the round has closed          `products`      inner products: how well the learners agree
+    `trust.py` has weighted them  `MergedTiles`   the merge rule, then the outer step
+
+There are three merge rules:
 
 * `mean`: the sum of the pseudo-gradients, each times its coefficient.
 * `lifted`: the mean, with each matrix and embedding made about equally strong in all directions
@@ -43,7 +46,9 @@ STRIP_NUMEL = 1 << 16
 """Pseudo-gradients are compared this many values at a time."""
 FLOAT32_MAX = torch.finfo(torch.float32).max
 MAX_SQUARES = 1e60
-"""Larger increments are refused. Nobody adds them to the values here, where that could overflow."""
+"""The limit on an increment's squared norm. A larger increment could overflow when a reader adds it
+to the weights, and the merger wouldn't notice, because it never does that addition.
+"""
 
 
 class MergeError(ValueError):
@@ -52,7 +57,7 @@ class MergeError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """A tile's file, and the sum of the squared values in each of its spans."""
+    """A tile's file, and the squared norm of each of its spans (the parts of tensors in it)."""
 
     file: TileFile
     squares: tuple[float, ...]
@@ -60,7 +65,7 @@ class Measured:
 
 @dataclass(frozen=True, slots=True)
 class TiledPseudoGradient:
-    """One pseudo-gradient in a group of tiles."""
+    """One pseudo-gradient's files for a group of tiles, and its coefficient in the merge."""
 
     tiles: Sequence[Measured]
     coefficient: float
@@ -68,7 +73,9 @@ class TiledPseudoGradient:
 
 
 def measured(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
-    """Measure a file. Some squares are infinite if a value is huge, infinite or NaN."""
+    """Compute the squared norm of each span in a tile's file. If a value is huge, infinite or NaN,
+    at least one of the norms is infinite.
+    """
     if file.codec in LARGEST_CODE:
         # In numpy, because every call of torch makes a busy merger switch threads.
         numel = BLOCK_NUMEL[file.codec]
@@ -92,7 +99,9 @@ def peak(file: TileFile) -> float:
 
 
 def products(kernels: Kernels, files: Sequence[TileFile], sample: int | None) -> Tensor:
-    """The inner product of every pair of files, over one of `SAMPLES` parts or (None) all."""
+    """The matrix of inner products between all pairs of files. If `sample` isn't None, the files
+    are divided into `SAMPLES` equal parts, and only the part with that number is used.
+    """
     first, stop = 0, files[0].size
     if sample is not None:
         num_blocks = files[0].size // ALIGN
@@ -116,8 +125,8 @@ class _PlacedSpan(NamedTuple):
 
 
 class MergedTiles:
-    """The merged work for a group of tiles, by one of the rules. `step_` then takes the outer step
-    for each of them.
+    """Applies a merge rule to the pseudo-gradients of a group of tiles, such as one large matrix.
+    Call `step_` for each tile afterwards, to take the outer optimizer's step.
     """
 
     def __init__(
@@ -165,17 +174,22 @@ class MergedTiles:
         return found
 
     def _terms(self, index: int, factors: Sequence[float] | None = None) -> list[Term]:
+        """The weighted sum for one tile. `factors` replaces the pseudo-gradients' coefficients."""
         factors = factors or [each.coefficient for each in self._pseudo_gradients]
         pairs = zip(self._pseudo_gradients, factors, strict=True)
         return [(each.tiles[index].file, factor) for each, factor in pairs if factor]
 
     def _norm(self, pseudo_gradient: TiledPseudoGradient, piece: Piece) -> float:
+        """The norm of one tensor's part of a pseudo-gradient."""
         return sqrt(
             fsum(pseudo_gradient.tiles[at.tile].squares[at.number] for at in self._spans[piece])
         )
 
     def _limit_norm_(self, values: Tensor, piece: Piece) -> None:
-        """The limit has the same coefficients as the mean, so late work counts as much as any."""
+        """Scale lifted values down in place, to at most the weighted sum of the pseudo-gradients'
+        norms. The weights are the coefficients of the mean, so late work counts as much here as it
+        does there.
+        """
         limit = fsum(each.coefficient * self._norm(each, piece) for each in self._pseudo_gradients)
         parts = torch.split(values, STRIP_NUMEL)
         length = sqrt(fsum(float(part.double().square_().sum()) for part in parts))
@@ -183,7 +197,8 @@ class MergedTiles:
             values *= limit / length
 
     def _rda_factors(self, piece: Piece) -> list[float]:
-        """The factors for which the sum of the pseudo-gradients is their RDA.
+        """The factors for which the weighted sum of the pseudo-gradients is their
+        radial-directional average, for one tensor.
 
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
@@ -209,6 +224,7 @@ class MergedTiles:
         return [each.coefficient if each.is_guest else factor * stretch for each, factor in pairs]
 
     def _lifted(self, matrices: Sequence[Piece], map_strips: Map) -> list[TileFile]:
+        """The `lifted` rule: compute the mean for each tile, then lift each matrix in it."""
         files = [TileFile.empty("fp32", tile.size) for tile in self._tiles]
         means = [file.values().zero_() for file in files]
         for index, mean in enumerate(means):
@@ -239,8 +255,9 @@ def _matrices_in(values: Tensor, piece: Piece) -> Sequence[Tensor]:
 
 
 def merged_buffers(old: Tensor, terms: Sequence[Term]) -> TileFile:
-    """The new values of a tile of buffers. They are a weighted mean of the old values and those
-    that were sent, so a variance stays positive. The outer optimizer doesn't apply.
+    """The new values of a tile of buffers, such as BatchNorm statistics. They are a weighted mean
+    of the old values and those that were sent, so a variance stays positive. The outer optimizer
+    doesn't apply.
     """
     values = old * max(0.0, 1 - fsum(factor for _, factor in terms))
     for file, factor in terms:

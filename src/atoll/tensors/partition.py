@@ -1,11 +1,12 @@
-"""Splits tensors into fragments of about equal size.
+"""Splits a model's tensors into P fragments of about equal size, for `Layout`.
 
 It uses only names and shapes, so every learner gets the same fragments. Ties are broken by the
 order of the tensors, then by row, then by the bin's number.
 
-Tensors with more than N/P elements (N is the total) are split along their first dimension. Then the
-largest piece repeatedly goes into the smallest bin. Embeddings get their own fragments if the
-largest bin stays below 4/3 of N/P. Otherwise they are mixed with the rest.
+This is greedy bin packing, with one bin per fragment. Tensors with more than N/P elements (N is the
+total) are split along their first dimension. Then the largest piece repeatedly goes into the
+smallest bin. Embeddings get their own fragments if the largest bin stays below 4/3 of N/P.
+Otherwise they are mixed with the rest.
 """
 
 from __future__ import annotations
@@ -71,7 +72,9 @@ def partition(tensors: Sequence[TensorSpec], num_fragments: int) -> tuple[Fragme
 
 
 def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
-    """The first balanced attempt, or else the one whose largest bin is smallest."""
+    """Try packings with ever smaller pieces, and return the first that is balanced. If none is,
+    return the packing whose largest bin is smallest.
+    """
     mean_numel = sum(spec.numel for spec in tensors) / num_fragments
     target_numel = max(mean_numel, *(spec.row_numel for spec in tensors)) * 4 / 3
     attempts: list[Bins] = []
@@ -113,6 +116,9 @@ def _embedding_bin_counts(tensors: Sequence[TensorSpec], num_fragments: int) -> 
 def _pack(
     tensors: Sequence[TensorSpec], num_fragments: int, embedding_bins: int, limit_numel: float
 ) -> Bins:
+    """Split the tensors into pieces of about `limit_numel` at most, and pack them into bins. The
+    first `embedding_bins` bins are reserved for embeddings.
+    """
     embeddings: list[Rows] = []
     others: list[Rows] = []
     for index, spec in enumerate(tensors):

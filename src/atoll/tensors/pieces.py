@@ -1,4 +1,10 @@
-"""The parts of a layout: tensors, pieces of them, and fragments."""
+"""The building blocks of a `Layout` (`layout.py`): tensors, pieces of tensors, and fragments.
+
+A *fragment* is the part of the model that is merged in one round. It consists of *pieces*, and a
+piece is a range of rows of one tensor. For example, a large embedding may be split into three
+pieces in three fragments, while a bias is a single piece. These types hold names and shapes, never
+values.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +14,7 @@ from typing import Literal
 
 Kind = Literal["matrix", "vector", "embedding"]
 QUANTIZED = "quantized"
-"""Stands in for a frozen tensor's digest, and matches any other digest."""
+"""The digest of a quantized frozen tensor. It matches any other digest (`frozen.py`)."""
 LARGEST_KERNEL = 16
 """A 3-D tensor is a stack of matrices if its last two dimensions both exceed this. Otherwise it is
 taken to be a convolution kernel.
@@ -56,9 +62,11 @@ class Piece:
     offset: int
     numel: int
     stacked_columns: int = 0
+    """See `TensorSpec.stacked_columns`."""
 
     @property
     def stop(self) -> int:
+        """Where the piece ends in the flat fragment (exclusive)."""
         return self.offset + self.numel
 
     @property
@@ -68,7 +76,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class FragmentLayout:
-    """What is merged in one round: pieces in model order, as one flat fp32 vector."""
+    """The pieces of one fragment, in model order. Together they form one flat fp32 vector."""
 
     pieces: tuple[Piece, ...]
 
@@ -78,5 +86,5 @@ class FragmentLayout:
 
     @property
     def first_buffer(self) -> int:
-        """Where the buffers begin, after all parameters."""
+        """The offset in the flat fragment at which the buffers begin, after all parameters."""
         return sum(piece.numel for piece in self.pieces if not piece.is_buffer)

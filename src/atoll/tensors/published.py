@@ -1,4 +1,8 @@
-"""A reader's copy of a published version of a fragment. Every copy has the same bits.
+"""Reconstructs a published version of a fragment from downloaded files, identically on every
+machine.
+
+The syncer publishes each merge as an *increment*, an encoded change. A *reader*, such as a learner
+or an export, starts from a full copy or from the version that it already has, and adds them up:
 
     published(v + 1) = published(v) + decode(increment)
 
@@ -21,8 +25,9 @@ from atoll.tensors.tile_files import TileFile, checksum, packed, unpack_
 from atoll.tensors.tiles import Tile
 
 KEPT_CHECKSUMS = 256
-"""A version's full copy, which has the checksum, is written some versions later. So a reader
-remembers this many checksums of its own values, to compare them then."""
+"""How many checksums of its own values a reader remembers. The correct checksum comes with a
+version's full copy, which is written some versions later, so the comparison has to wait.
+"""
 
 
 @dataclass(frozen=True)
@@ -42,13 +47,15 @@ class Version:
 
 
 class TileUpdate(NamedTuple):
-    """A tile's new values: those in `full`, or else the reader's own, plus the increments."""
+    """How to get a tile's new values: start from `full` or, if that is None, from the reader's own
+    values, and add the increments.
+    """
 
     full: TileFile | None = None
     increments: tuple[TileFile, ...] = ()
 
     def then(self, later: TileUpdate) -> TileUpdate:
-        """Both updates in one."""
+        """Combine this update with a later one."""
         return later if later.full else TileUpdate(self.full, self.increments + later.increments)
 
 
@@ -58,10 +65,12 @@ class Update(Version):
 
     tiles: Sequence[TileUpdate]
     checksum: int | None = None
-    """The checksum that its values should have, if the store has a full copy of this version."""
+    """The expected checksum of the values; None unless the store has a full copy of this
+    version.
+    """
 
     def then(self, later: Update) -> Update:
-        """Both updates in one."""
+        """Combine this update with a later one."""
         tiles = [mine.then(theirs) for mine, theirs in zip(self.tiles, later.tiles, strict=True)]
         return Update(later.version, later.digest, tiles, later.checksum, checksums=later.checksums)
 
@@ -74,7 +83,9 @@ class Published(Version):
 
     @classmethod
     def after(cls, update: Update, tiles: Sequence[Tile], base: Published | None) -> Published:
-        """Apply an update to the copy for which it was downloaded."""
+        """Apply an update to `base`, the version for which it was downloaded, and return the
+        result.
+        """
         numel = sum(span.numel for tile in tiles for span in tile.spans)
         flat = torch.empty(numel, dtype=torch.float32, device="cpu")
         total = 0
@@ -88,7 +99,7 @@ class Published(Version):
             add_(values, [(increment, 1.0) for increment in increments])
             unpack_(tile, values, flat)
             total += checksum(tile, values)
-        # With a copy of the checksums, because the caller may reject this version and keep `base`.
+        # Copy the checksums, because the caller may reject this version and keep `base`.
         found = cls(update.version, update.digest, flat, checksums=dict(update.checksums))
         found.note_checksum(total)
         return found

@@ -1,6 +1,8 @@
-"""The bytes of a CPU tensor as a buffer, without a copy.
+"""Low-level CPU memory for tensors: zero-copy byte views, and allocation outside malloc's heap.
 
-The view keeps the tensor alive. Only little-endian machines work.
+`byte_view` lets sockets, files and hashes use a tensor's memory directly. The other functions
+allocate large buffers with mmap, so that a long-running process doesn't fragment its heap. Only
+little-endian machines are supported.
 """
 
 from __future__ import annotations
@@ -22,9 +24,11 @@ from atoll.core.arithmetic import round_up
 assert sys.byteorder == "little", "payloads and digests are defined over little-endian bytes"
 
 GRAIN_BYTES = 1 << 18
-"""Files of at least this size get their own mapping, which is a multiple of it."""
+"""Buffers of at least this size get their own memory mapping, rounded up to a multiple of it."""
 KEPT_MAPPINGS, LARGEST_KEPT_BYTES = 512, 5 << 20
-"""Fresh pages are slow, so mappings are used again. The size is that of a tile in int4."""
+"""How many freed mappings are kept for reuse, because fresh pages are slow, and up to what size.
+The size fits one tile in int4.
+"""
 WIPE_ON_FORK = 18
 """Linux's MADV_WIPEONFORK."""
 
@@ -32,10 +36,12 @@ _unused = deque[mmap.mmap](maxlen=KEPT_MAPPINGS)
 
 
 def fresh_bytes(num_bytes: int, is_common: bool = True) -> Tensor:
-    """Uninitialised memory for a file. If such files are common, it is kept for the next one.
+    """Allocate an uninitialised uint8 tensor for a tile's file. With `is_common`, the memory is
+    kept for reuse once the tensor is freed.
 
-    Files are made by one thread and freed by another. With malloc, each thread would keep as much
-    as it has ever held. Mergers tell malloc to use one heap instead (`syncer/merger/process.py`).
+    Files are allocated by one thread and freed by another. With malloc, each thread's arena would
+    stay as large as it has ever been, so large files use mmap. Merger processes tell malloc to use
+    one heap instead (`syncer/merger/process.py`).
     """
     if num_bytes < GRAIN_BYTES or "MALLOC_MMAP_MAX_" in os.environ:
         # From numpy, because glibc rarely reuses the aligned blocks that torch asks for.
@@ -58,8 +64,8 @@ def _unused_or_new(num_bytes: int) -> mmap.mmap:
 
 
 def private_floats(numel: int) -> Tensor:
-    """Memory for fp32 values that forked processes, such as a loader's workers, don't inherit.
-    They would keep the old content of every page that we change.
+    """Allocate an fp32 tensor that forked processes, such as DataLoader workers, don't inherit on
+    Linux. With copy-on-write, they would otherwise keep an old copy of every page that we change.
     """
     memory = mapped(4 * max(1, numel))  # a mapping can't be empty
     if sys.platform == "linux":
@@ -69,7 +75,7 @@ def private_floats(numel: int) -> Tensor:
 
 
 def mapped(num_bytes: int) -> mmap.mmap:
-    """Memory outside the heap, which large and lasting blocks would fragment."""
+    """Allocate memory with mmap. Large, long-lived blocks would fragment the heap."""
     memory = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE)
     with suppress(AttributeError, OSError):  # only Linux has this
         memory.madvise(mmap.MADV_HUGEPAGE)
@@ -77,7 +83,7 @@ def mapped(num_bytes: int) -> mmap.mmap:
 
 
 def byte_view(tensor: Tensor) -> memoryview:
-    """A writable view of the tensor's bytes."""
+    """A writable view of a CPU tensor's bytes, without a copy. The view keeps the tensor alive."""
     assert tensor.is_contiguous() and tensor.device.type == "cpu", "needs contiguous CPU memory"
     num_bytes = tensor.numel() * tensor.element_size()
     if num_bytes == 0:

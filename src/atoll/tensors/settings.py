@@ -1,4 +1,4 @@
-"""The settings for merging: codecs, the average, the outer optimizer.
+"""The settings for merging: the codecs, the merge rule, and the outer optimizer.
 
 They are in their own module so that reading a run file doesn't import torch.
 """
@@ -17,7 +17,7 @@ from atoll.core.settings import INTERNAL
 Codec = Literal["fp32", "bf16", "int8", "int4", "int2"]
 CODECS: tuple[Codec, ...] = get_args(Codec)
 BITS: Mapping[Codec, int] = {"fp32": 32, "bf16": 16, "int8": 8, "int4": 4, "int2": 2}
-"""For each value, without the scales."""
+"""The bits per value in each codec, not counting the scales."""
 Rule = Literal["lifted", "mean", "rda"]
 Start = Literal["new", "trained", "adapter", "unknown"]
 """What a run starts with: a new model, a pretrained one, or an adapter. `tensors/start.py` detects
@@ -26,12 +26,14 @@ which.
 
 
 def codec_of(coding: Coding, usual: Codec) -> Codec:
-    """The codec that a coding stands for in a run with this usual one."""
+    """Resolve a `Coding` to a codec. `usual` is the codec in the run's settings."""
     return usual if coding == "usual" else coding
 
 
 def uplink_codecs(usual: Codec) -> list[Codec]:
-    """The codecs in which a pseudo-gradient may arrive, the largest first."""
+    """The codecs in which a pseudo-gradient may arrive if the run's uplink codec is `usual`, the
+    largest first.
+    """
     return [usual, "int2"] if usual == "int4" else [usual]
 
 
@@ -68,9 +70,13 @@ OUTER_FOR_RULE: Mapping[Rule, OuterSettings] = {
     "mean": OuterSettings(lr=1.0, momentum=0.3),
     "rda": OuterSettings(lr=0.7, momentum=0.9),
 }
-"""`auto` takes `lifted` for a new model, and otherwise `mean` (docs/decisions/recipe.md)."""
+"""The default outer optimizer for each merge rule. The rule `auto` means `lifted` for a new model,
+and otherwise `mean` (docs/decisions/recipe.md).
+"""
 RDA_RAMP_STEPS = 720
-"""With random weights, a momentum of 0.9 does harm at first (docs/decisions/recipe.md)."""
+"""With `rda`, the outer optimizer warms up over this many training steps, because with random
+weights a momentum of 0.9 does harm at first (docs/decisions/recipe.md).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +94,9 @@ class MergeSettings:
 
 @dataclass(frozen=True, slots=True)
 class Merging:
-    """How a run merges. Chosen when version 0 is complete, and never changed."""
+    """The merge settings that a run uses, and why. They are chosen once the initial weights have
+    arrived, and never change.
+    """
 
     settings: MergeSettings
     why: str

@@ -1,4 +1,4 @@
-"""How many bytes the codecs of `codecs.py` and a learner's processes need.
+"""Calculates sizes in bytes: of encoded values (`codecs.py`), and of a learner's extra memory.
 
 It is a separate module so that `atoll plan` doesn't import torch.
 """
@@ -14,21 +14,26 @@ from atoll.tensors.settings import BITS, Codec
 
 BLOCK_NUMEL: dict[Codec, int] = {"fp32": 1, "bf16": 1, "int8": 256, "int4": 128, "int2": 256}
 CODE_BYTES: dict[Codec, int] = {"int8": 256, "int4": 64, "int2": 64}
-"""Size of one block, without its scale."""
+"""The size of one block's codes, without its scale."""
 SCALE_BYTES = 4
 SMALLEST_SCALE = 2.0**-126
 """A smaller scale is set to zero, because some devices flush subnormal numbers to zero."""
 INT2_SPACING = 0.85
 """The distance between int2's levels, as a share of a block's typical magnitude."""
 MAX_BUFFERS = 4
-"""With this many buffers, a learner's jobs hardly ever wait for one."""
+"""The most buffers for fragments per device. With this many, a learner hardly ever waits for
+one.
+"""
 LITTLE_BYTES = 32 << 20
-"""Nobody misses this much memory."""
+"""A device may always use this much memory for buffers, however small the model is."""
 IN_TRANSIT = 1.5
-"""How many encoded models a site holds at its peak (`benchmarks/large_island.py`)."""
+"""A site's peak memory for uploads and downloads, in encoded copies of the model (measured with
+`benchmarks/large_island.py`).
+"""
 DISK_SHARE = 0.25
-"""The share of the free disk for what a run can do without: a site's copy of the model, or the
-snapshots for rollbacks. A trainer's checkpoint with Adam's state is three times such a copy."""
+"""The share of the free disk that optional files may take: a site's copy of the model, or the
+snapshots for rollbacks. A trainer's checkpoint with Adam's state is three times such a copy.
+"""
 
 
 def encoded_bytes(codec: Codec, numel: int) -> int:
@@ -39,7 +44,9 @@ def encoded_bytes(codec: Codec, numel: int) -> int:
 
 
 def coding_sizes(model_bytes: Callable[[Codec], int]) -> dict[Coding, float]:
-    """`RunSettings.coding_sizes` for a run in int4, from its model's size in each codec."""
+    """For a run in int4: the model's size in each smaller codec, relative to its size in int4. This
+    becomes `RunSettings.coding_sizes`.
+    """
     return {"int2": model_bytes("int2") / model_bytes("int4")}
 
 
@@ -49,30 +56,40 @@ def num_blocks(codec: Codec, numel: int) -> int:
 
 
 def num_buffers(buffer_bytes: int, num_held: int) -> int:
-    """How many buffers for a fragment a learner has on a device: as many as fit into a byte for
-    each value that the device holds. Fragments aren't exactly equal, so it rounds up a little.
+    """How many buffers for fragments a learner allocates on a device that holds `num_held` of the
+    model's values. The budget is one byte per value. Fragments aren't exactly equal, so it rounds
+    up a little.
     """
     return min(MAX_BUFFERS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, buffer_bytes) + 0.05)))
 
 
 class Needs(NamedTuple):
-    """The bytes that Atoll adds to training. `join`, `plan` and `doctor` all count them here."""
+    """The memory and disk space, in bytes, that Atoll adds to a training process. `atoll.join`,
+    `atoll plan` and `atoll doctor` all use this estimate.
+    """
 
     host: int
     """All memory on the host, including `pinned` and `set_aside`."""
     pinned: int
+    """Pinned (page-locked) host memory, for copies from and to a GPU."""
     set_aside: int
-    """Where the model's own values wait while the merged ones are evaluated or saved."""
+    """Host memory that holds the site's own weights while the merged weights are evaluated or
+    saved.
+    """
     device: int
+    """GPU memory."""
     disk: int
-    """The copy of the model, which a site can do without."""
+    """Disk space for an optional copy of the merged model."""
 
 
 def process_needs(
     num_owned: int, own_bytes: int, buffer_bytes: int, num_held: int, has_gpu: bool, codec: Codec
 ) -> Needs:
-    """What one process needs. It merges `num_owned` values, which take `own_bytes` in the model,
-    and at most `buffer_bytes` in a fragment. With DDP it holds more than it owns.
+    """Estimate the extra memory and disk space for one training process.
+
+    The process is responsible for sending `num_owned` of the model's values. They take `own_bytes`
+    in the model's dtype, and at most `buffer_bytes` in any one fragment. `num_held` counts the
+    values on its device, which under DDP are more than it owns.
     """
     buffers = num_buffers(buffer_bytes, num_held)
     spare_bytes = buffer_bytes if buffers < MAX_BUFFERS else 0  # see `ModelAccess.allocate`

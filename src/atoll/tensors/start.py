@@ -1,8 +1,8 @@
-"""Finds out what a run starts with: a new model, a pretrained one, or an adapter.
+"""Detects what a run starts with: a new model, a pretrained one, or an adapter.
 
-The defaults depend on this. A new model has its merges lifted (docs/decisions/recipe.md). A
-pretrained model gets the mean, and its sites scale their learning rate
-(docs/decisions/dividing-the-work.md). The first answer counts:
+The defaults depend on this. A new model is merged with the `lifted` rule
+(docs/decisions/recipe.md). A pretrained model is merged with the mean, and its sites scale their
+learning rate (docs/decisions/dividing-the-work.md). The first of these that applies decides:
 
     1. `[run] start`
     2. the first site has loaded its model by name, from a hub (`learner/join.py`)
@@ -37,8 +37,8 @@ def start_of(
     setting: StartSetting = "auto",
     num_frozen_values: int = 0,
 ) -> tuple[Start, str]:
-    """The kind of starting model, and the evidence. `varied` names the tensors for which
-    `is_varied` is true.
+    """Return the kind of starting model, and the evidence for it as text. `varied` names the
+    tensors for which `is_varied` is true, and `setting` is `[run] start`.
     """
     if setting == "new":
         return "new", "as set in the run file"
@@ -61,7 +61,9 @@ def start_of(
 
 
 def is_varied(lowest: float, highest: float) -> bool:
-    """Whether a norm's weights with these bounds have been trained for more than a few steps."""
+    """Whether a norm layer's weights, given their minimum and maximum, look trained: they aren't
+    all equal, and aren't all close to the initial 0 or 1.
+    """
     is_near_start = any(at - FEW_STEPS < lowest and highest < at + FEW_STEPS for at in (0, 1))
     return lowest != highest and not is_near_start
 

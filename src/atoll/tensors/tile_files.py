@@ -1,7 +1,8 @@
-"""A tile's values <-> its file. The same bytes go over the wire and into the store.
+"""Encodes a tile's values into a file, and decodes them. A *tile* is a chunk of a fragment.
 
-Every file names its codec (`tiles.MAGIC`). Its size follows from the codec and the layout, so it is
-checked before anything is decoded.
+The same bytes go over the network and into the store. A file is an 8-byte header that names its
+codec (`tiles.MAGIC`), followed by the encoded values. Its size follows from the codec and the
+layout, so the size is checked before anything is decoded.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from atoll.tensors.tiles import HEADER_BYTES, MAGIC, Tile, file_bytes
 
 @dataclass(frozen=True, slots=True)
 class TileFile:
-    """The bytes of a tile's file, which holds `size` values."""
+    """An encoded tile in memory. `raw` has the file's bytes, and `size` counts its values,
+    including the zero padding.
+    """
 
     codec: Codec
     size: int
@@ -29,14 +32,14 @@ class TileFile:
 
     @classmethod
     def empty(cls, codec: Codec, size: int) -> TileFile:
-        """A file whose values still have to be written."""
+        """Allocate a file with a header, whose values still have to be written."""
         raw = fresh_bytes(file_bytes(codec, size), is_common=codec in CODE_BYTES)
         byte_view(raw)[:HEADER_BYTES] = MAGIC + codec.encode()
         return cls(codec, size, raw)
 
     @classmethod
     def of(cls, codec: Codec, values: Tensor) -> TileFile:
-        """Encode a tile's values, zeros included. Raises ValueError if one isn't finite."""
+        """Encode a tile's values, padding included. Raises ValueError if a value isn't finite."""
         file = cls.empty(codec, len(values))
         encode(codec, values, out=file.payload)
         return file
@@ -50,7 +53,9 @@ class TileFile:
 
     @classmethod
     def read(cls, body: Payload, tile: Tile) -> TileFile:
-        """A view of a file's bytes. Raises ValueError if they can't be this tile."""
+        """Wrap a file's bytes. Raises ValueError if the header or the size doesn't fit this
+        tile.
+        """
         raw = as_uint8(body)
         codec = codec_in(bytes(byte_view(raw)[:HEADER_BYTES]))
         expected = file_bytes(codec, tile.size)
@@ -70,7 +75,7 @@ class TileFile:
 
     @property
     def arrays(self) -> tuple[Tensor, ...]:
-        """See `codecs.split`."""
+        """Typed views of the payload: (values,) or (scales, codes). See `codecs.split`."""
         return split(self.codec, self.payload, self.size)
 
     def is_finite(self) -> bool:
@@ -78,7 +83,7 @@ class TileFile:
         return is_finite(self.codec, self.payload, self.size)
 
     def values(self) -> Tensor:
-        """All values in fp32, zeros included. May be a view of the file."""
+        """Decode all values to fp32, padding included. The result may be a view of the file."""
         return decode(self.codec, self.payload, self.size)
 
 
@@ -91,9 +96,10 @@ def codec_in(header: bytes) -> Codec:
 
 
 def packed(tile: Tile, flat: Tensor, is_blank: bool = False) -> Tensor:
-    """A tile's values in a flat fragment, with zeros between its tensors. May be a view.
+    """Extract a tile's values from a flat fragment, with zero padding after each tensor.
 
-    With `is_blank`, the result isn't filled in. Write to it, and then call `unpack_`.
+    The result may be a view of `flat`. With `is_blank`, the values aren't copied: write to the
+    result, and then call `unpack_`.
     """
     if tile.spans[0].numel == tile.size:
         return flat[tile.spans[0].in_fragment]
@@ -105,14 +111,15 @@ def packed(tile: Tile, flat: Tensor, is_blank: bool = False) -> Tensor:
 
 
 def unpack_(tile: Tile, values: Tensor, flat: Tensor) -> None:
-    """Write a tile's values into a flat fragment. That is free if they are a view of it."""
+    """Write a tile's values into a flat fragment. This costs nothing if they are a view of it."""
     for span in tile.spans:
         flat[span.in_fragment].copy_(values[span.in_tile])
 
 
 def checksum(tile: Tile, values: Tensor) -> int:
-    """The sum of the values' bit patterns, modulo 2^32. It notices any flipped bit, costs a tenth
-    of a sha256, and the sums of a fragment's arrays add up to that of the fragment.
+    """The sum of the values' bit patterns, modulo 2^32. It detects any single flipped bit, and
+    costs a tenth of a sha256. The checksums of a fragment's tiles add up to the fragment's
+    checksum.
     """
     return sum(sum_of_bits(values[span.in_tile]) for span in tile.spans) % 2**32
 

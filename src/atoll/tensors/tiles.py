@@ -1,7 +1,8 @@
-"""Tiles: the unit of memory, hashing, storage and work. Fragments only say *when* to merge.
+"""Splits a fragment into *tiles*: the chunks in which it is sent, hashed, stored and merged.
 
-A tile has a few million values of one fragment: some rows of a large tensor, or several small
-tensors. With tiles of 1,024 values, a fragment might be cut like this:
+A fragment is the part of the model that is merged in one round, and can take gigabytes. A tile has
+a few million of its values: some rows of a large tensor, or several small tensors. With tiles of
+1,024 values, a fragment might be split like this:
 
     tensor     shape      tile 0        tile 1        tile 2              tile 3
     w          16 x 128   rows 0 to 8   rows 8 to 16
@@ -9,9 +10,9 @@ tensors. With tiles of 1,024 values, a fragment might be cut like this:
     bias       300                                    300, and 212 zeros
     variance   100                                                        100, and 156 zeros
 
-Zeros fill each tensor up to a whole block of the codecs. Otherwise a block could span two tensors,
-and the one with smaller changes would be rounded away. Buffers, such as the variance, have tiles of
-their own, because they are sent as exact values rather than as changes.
+Each tensor is padded with zeros to a whole quantization block (`codecs.py`). Otherwise a block
+could span two tensors, and the tensor with smaller changes would be rounded away. Buffers, such as
+the variance, have tiles of their own, because they are sent as exact values rather than as changes.
 
 Tiles depend on nothing but the layout, so all sites agree on them however they shard their model.
 """
@@ -28,21 +29,24 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 
 TILE_NUMEL = 1 << 23
-"""4 MB in int4: small enough to send again, and large enough that asking the syncer about each tile
-costs little. With half as many values, that asking cost half as much again.
+"""The maximum number of values in a tile, which is 4 MB in int4. That is small enough to send
+again, and large enough that asking the syncer about each tile costs little. With tiles of half the
+size, that overhead was 50% higher.
 """
 ALIGN = 256
-"""A multiple of every codec's block."""
+"""Tensors in a tile are padded to a multiple of this, which is a multiple of every codec's
+block.
+"""
 SAMPLES = 32
-"""A sample of a tile is one of this many parts."""
+"""To estimate inner products cheaply, a tile is divided into this many parts, and one is used."""
 MAGIC, HEADER_BYTES = b"TILE", 8
 """A tile's file is these four bytes, the four letters of its codec, and the encoded values."""
 
 
 @dataclass(frozen=True, slots=True)
 class TileSpan:
-    """`numel` values of one piece. They begin at `start` in the flat fragment, and at `at` in the
-    tile.
+    """The part of one tensor that is in a tile: `numel` values of `piece`. They begin at `start` in
+    the flat fragment, and at `at` in the tile.
     """
 
     piece: Piece
@@ -60,13 +64,13 @@ class TileSpan:
 
     @property
     def rows(self) -> slice:
-        """The rows of the tensor that it touches."""
+        """The rows of the tensor that the span touches."""
         first, stop = self.in_tensor.start, self.in_tensor.stop
         return slice(first // self.piece.row_numel, ceil_div(stop, self.piece.row_numel))
 
     @property
     def in_tensor(self) -> slice:
-        """Its place in the flattened tensor."""
+        """The span's position in the flattened tensor."""
         first = self.piece.row_start * self.piece.row_numel + self.start - self.piece.offset
         return slice(first, first + self.numel)
 
@@ -79,7 +83,7 @@ class TileSpan:
 @dataclass(frozen=True, slots=True)
 class Tile:
     """One tile. All tiles of a matrix have the same `group`, because some merge rules need the
-    whole matrix. Groups are dealt out to the mergers in turn.
+    whole matrix. Groups are assigned to the mergers round-robin.
     """
 
     number: int
@@ -96,8 +100,9 @@ class Tile:
         return self.spans[0].piece.is_buffer
 
     def codec(self, usual: Codec) -> Codec:
-        """Buffers are always exact: a variance may be a million times smaller than the value next
-        to it, and must not become negative.
+        """The codec for this tile in a run that uses `usual`. Buffers are always sent in fp32: a
+        variance may be a million times smaller than the value next to it, and must not become
+        negative.
         """
         return "fp32" if self.is_buffer else usual
 
@@ -106,14 +111,14 @@ class Tile:
         return file_bytes(self.codec(usual), self.size)
 
     def owner(self, num_mergers: int) -> int:
-        """Which merger has this tile."""
+        """The number of the merger that merges this tile."""
         return self.group % num_mergers
 
 
 def tiles_of(
     fragment: FragmentLayout, tile_numel: int = TILE_NUMEL, first_group: int = 0
 ) -> tuple[Tile, ...]:
-    """Cut a fragment into tiles. The largest groups come first, so that mergers which take groups
+    """Split a fragment into tiles. The largest groups come first, so that mergers which take groups
     in turn get about the same number of values.
     """
     parameters = [piece for piece in fragment.pieces if not piece.is_buffer]
@@ -128,7 +133,9 @@ def tiles_of(
 
 
 def _groups_of(pieces: Sequence[Piece], tile_numel: int) -> list[list[list[TileSpan]]]:
-    """Groups of tiles, each as a list of its spans."""
+    """Pack pieces into tiles. Returns a list of groups: each group is a list of tiles, and each
+    tile is a list of spans.
+    """
     groups: list[list[list[TileSpan]]] = []
     shared: list[TileSpan] = []  # the tile that is being filled with small pieces
     for piece in pieces:
@@ -157,7 +164,9 @@ def bytes_of(tiles: Sequence[Tile], codec: Codec) -> int:
 
 
 def _split(piece: Piece, tile_numel: int) -> list[TileSpan]:
-    """Nearly equal spans of whole rows, unless even one row is too large for a tile."""
+    """Split a large piece into nearly equal spans, one per tile. Rows stay whole, unless a single
+    row is too large for a tile.
+    """
     unit = piece.row_numel if piece.row_numel <= tile_numel else ALIGN
     num_units = ceil_div(piece.numel, unit)
     num_spans = ceil_div(num_units, tile_numel // unit)

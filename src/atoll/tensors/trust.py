@@ -1,4 +1,7 @@
-"""Limits what one learner can do to the model, by comparing its pseudo-gradient with the others.
+"""Limits the damage that one learner can do, by comparing its pseudo-gradient with the others.
+
+The syncer calls `judge` before every merge, to get a coefficient for each pseudo-gradient (also
+called a learner's *work*).
 
 Nobody can tell whether a pseudo-gradient is good. But honest ones have about the same *strength*
 (their norm), and they *agree*: each has a positive cosine with the sum of the others. "Usual" means
@@ -29,15 +32,17 @@ other. Rule 3 is then off, and rule 5 only applies to those that are still too s
 has scaled them.
 
 These rules handle accidents, and only trusted learners take part in them. **Guests**
-(`core/method/guests.py`) may lie on purpose, and in any number. So each is compared with the
-trusted work in its merge, and with nothing else:
+(`core/method/guests.py`) are untrusted: they may lie on purpose, and in any number. So each is
+compared with the trusted work in its merge, and with nothing else:
 
-* Its work is scaled down to the strength of the trusted work, and until no value changes more than
-  twice as much as their largest. In a large fragment, that strength could ruin a few weights.
-* It gets its full share if it agrees with the trusted learners as well as they do with each other,
-  both now and lately. With half of that agreement, it gets half. Below a third lately, it is left
-  out. That also hits an honest guest with data of its own, whose work looks just like noise.
-* The trusted work only gives way by as much as the guests add, so weak work doesn't dilute it.
+* A guest's work is scaled down to the strength of the trusted work, and further until no value
+  changes more than twice as much as the largest trusted change. Otherwise it could put all its
+  strength into a few weights, and ruin them.
+* A guest gets its full share if it agrees with the trusted learners as well as they do with each
+  other, both in this merge and in recent ones. With half of that agreement, it gets half. If its
+  recent agreement is below a third, it is left out. That also hits an honest guest with different
+  data, whose work looks just like noise.
+* The trusted work is only scaled down by as much as the guests add, so weak work doesn't dilute it.
 
 Rounding to 2 bits makes honest work agree less: a cosine of 0.3 becomes 0.26. The
 agreement that these rules expect falls with it (`FIDELITY`).
@@ -69,7 +74,9 @@ AGAINST = 0.75
 opposite of honest work scores 1. The highest score that we saw from an honest learner was 0.63.
 """
 ROOM = 20.0
-"""Work that agrees completely with the others may be 1 + ROOM times the usual strength."""
+"""For rule 5: work that agrees completely with the others may be 1 + ROOM times the usual
+strength.
+"""
 RECENT = 8
 """A guest's agreement is averaged over this many merges, because a single one is noisy."""
 MIN_AGREEMENT = 1 / 3
@@ -90,23 +97,27 @@ NOISE = 0.1
 """Agreement up to this may be chance. If sites with very different data agree no more than that,
 nobody can tell whose work is wrong."""
 FIDELITY: dict[Coding, float] = {USUAL: 1.0, "int2": 0.93}
-"""The cosine between normally distributed work and what arrives of it."""
+"""For each coding, the cosine between normally distributed values and their quantized form."""
 MIN_LEARNERS = 3
-"""With two learners, nobody can tell which one is wrong."""
+"""Agreement is only judged with at least this many learners. With two, either could be wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What the core knows about a pseudo-gradient. `name` is its ID."""
+    """What the syncer's core knows about a pseudo-gradient. `name` is the pseudo-gradient's ID."""
 
     name: str
     weight: float
+    """The pseudo-gradient's weight in the average, before the weights are normalized."""
     scale: float = 1.0
+    """A factor for the pseudo-gradient's values, on top of its share of the average."""
     rounds: float = 1.0
     """How many rounds' worth of steps it contains."""
     is_guest: bool = False
     has_share: bool = False
-    """Whether the run counts work by the shares of its sites' data."""
+    """Whether the sites' data is non-IID, so that work is weighted by each site's share of the
+    data.
+    """
     coding: Coding = USUAL
 
     @property
@@ -117,15 +128,16 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Sums:
-    """What was measured of a merge's pseudo-gradients, in the order of their claims. Buffers are
-    not measured.
+    """The norms and inner products of a merge's pseudo-gradients, in the order of their claims.
+    Buffers are not measured.
     """
 
     squares: tuple[float, ...]
     """Each pseudo-gradient's exact squared norm. It may be infinite."""
     products: tuple[tuple[float, ...], ...]
-    """The inner product of every pair, and of each with itself, over a sample of the fragment. If
-    the merge has a guest, the sample must be the whole fragment: a liar could hide in the rest.
+    """The inner product of every pair, and of each with itself, possibly over a subset of the
+    fragment's values. If the merge has a guest, all values must be used: it could hide bad values
+    in the rest.
     """
     peaks: tuple[float, ...]
     """Each pseudo-gradient's largest absolute value. Only needed if the merge has a guest."""
@@ -141,13 +153,13 @@ class Verdict:
     """
 
     parameters: tuple[float, ...]
-    """The merged work is sum(coefficient * work)."""
+    """The merged pseudo-gradient is sum(coefficient * pseudo-gradient)."""
     buffers: tuple[float, ...]
     """The new buffers are old + sum(coefficient * (sent - old))."""
     outliers: tuple[str, ...] = ()
     """The pseudo-gradients that broke a rule, and were left out or given less influence."""
     cosines: tuple[tuple[str, float], ...] = field(default=(), compare=False)
-    """For the other trusted learners, the cosine between their work and that of the rest."""
+    """For each trusted learner that broke no rule, the cosine between its work and the others'."""
 
 
 class _PastMerge(NamedTuple):
@@ -159,7 +171,9 @@ class _PastMerge(NamedTuple):
 
 
 class WorkHistory:
-    """How strong the work was in each fragment's last merge. All fragments share one of these."""
+    """Remembers how strong the work was in each fragment's last merge, and how well each guest has
+    agreed recently. A run has one history for all fragments.
+    """
 
     def __init__(self) -> None:
         self._merges: dict[int, _PastMerge] = {}
@@ -209,12 +223,12 @@ def judge(
     kept_weight = fsum(claim.weight for claim in kept)
     trusted_shares = {rows[claim.name]: claim.weight / kept_weight * claim.scale for claim in kept}
     coefficients = [trusted_shares.get(row, 0.0) for row in range(len(claims))]
-    # Buffers may change by any factor, so they can't be judged. Guests have no say in them.
+    # Buffers may change by any factor, so they can't be judged. Guests' buffers are ignored.
     divisor = max(1.0, fsum(coefficients))  # they are a mean, so they never add up to more than 1
     buffers = tuple(coefficient / divisor for coefficient in coefficients)
 
     all_weight = fsum(claim.weight for claim in claims)
-    guest_strength = 0.0  # the share of the trusted work's strength that the guests add
+    guest_strength = 0.0  # what the guests add, as a share of the trusted work's strength
     guests = [claim for claim in claims if claim.is_guest]
     # If the trusted learners changed nothing, there is nothing to compare with.
     trusted_shares = {
@@ -245,7 +259,9 @@ def judge(
 def _cosines(
     claims: Sequence[Claim], rows: dict[str, int], sums: Sums
 ) -> tuple[tuple[str, float], ...]:
-    """For `Verdict.cosines`. Everybody's work counts the same here, whatever its strength."""
+    """Compute `Verdict.cosines`. Every learner's work counts the same here, whatever its
+    strength.
+    """
     found = {claim.learner: rows[claim.name] for claim in claims}
     found = {name: row for name, row in found.items() if 0 < sums.products[row][row] < ABSURD**2}
     if len(found) < 2:
@@ -256,22 +272,24 @@ def _cosines(
 
 
 class _TrustedReference:
-    """The trusted work of a merge, as the standard for guests. `shares` has its coefficients, by
-    row of the sums.
+    """The trusted work of a merge, with which guests are compared. `shares` maps each trusted
+    pseudo-gradient's index (`row`) in `sums` to its coefficient.
     """
 
     def __init__(self, shares: dict[int, float], sums: Sums, fidelities: Sequence[float]) -> None:
         self._shares, self._sums = shares, sums
         pairs = zip(sums.squares, fidelities, strict=True)
         self._norms = [sqrt(squares) * fidelity for squares, fidelity in pairs]
-        """The strength of each work, without its rounding errors."""
+        """The strength of each pseudo-gradient, without its rounding errors."""
         self.strength = fsum(share * sums.squares[row] ** 0.5 for row, share in shares.items())
         self.peak = fsum(share * sums.peaks[row] for row, share in shares.items())
         among = [share * self._cosine(row) for row, share in shares.items() if len(shares) > 1]
         self._expected = max(NOISE, fsum(among) / fsum(shares.values())) if among else ALIKE
 
     def agreement(self, row: int) -> float:
-        """1 if this work agrees with the trusted learners as well as they do with each other."""
+        """The agreement of the work at index `row` with the trusted learners, relative to their
+        agreement with each other: 1 means just as good.
+        """
         is_usable = 0 < self._sums.squares[row] < ABSURD**2
         return self._cosine(row) / self._expected if is_usable else 0.0
 
@@ -292,7 +310,9 @@ def _judge_trusted(
     history: WorkHistory,
     outer: OuterSettings,
 ) -> tuple[list[Claim], tuple[str, ...]]:
-    """The trusted pseudo-gradients to merge, and the names of those that broke a rule."""
+    """Apply rules 1 to 5 of the module's docstring. Returns the claims to merge, with adjusted
+    weights and scales, and the names of the claims that broke a rule.
+    """
     if not claims:
         return [], ()
     typical = history.typical(numel)
@@ -300,8 +320,9 @@ def _judge_trusted(
     outliers = _far_too_strong(claims, sizes, sums, typical)  # rule 1
     kept = [claim for claim in claims if claim.name not in outliers]
     if not kept:
-        # Scale it to the strength of earlier merges. Noise then cancels out over many merges, while
-        # real work adds up. Momentum amplifies it by at most 1 / (1 - momentum), so it can't grow.
+        # All work broke rule 1. Merge the first anyway, scaled to the strength of earlier merges.
+        # Noise then cancels out over many merges, while real work adds up. Momentum amplifies it by
+        # at most 1 / (1 - momentum), so it can't grow.
         before = (1 - outer.momentum) * sums.momentum_squares**0.5
         scale = before / sizes[claims[0].learner]
         scaled = [replace(claims[0], scale=scale)] if scale else []

@@ -1,7 +1,11 @@
-"""Accepts connections, and limits those that haven't shown a pass yet.
+"""Accepts TCP connections on the syncer's port, and protects the syncer from floods of them.
 
-`authorize.py` decides who may connect, and how much of what they send is read. A connection for
-tiles says so in its first packet, and goes to a merger before anything is read from it.
+Anybody can open a connection, so connections are limited in number and lifetime until they present
+a *pass*, the access credential in an invite. Until then, a connection is called *new*.
+`authorize.py` checks the pass, and decides how much of a request is read.
+
+Tensors travel as *tiles* (chunks of a fragment) on separate connections, in numbered *lanes*. Such
+a connection names its lane in its first packet, and is handed to that lane's merger unread.
 """
 
 from __future__ import annotations
@@ -35,20 +39,22 @@ HANDSHAKE_S = 10.0
 HEAD_S = 10.0
 """How long a new connection may take to show a pass."""
 IDLE_S = 30.0
-"""An idle connection is closed after this. Clients open another one when they need it."""
+"""An idle connection is closed after this long. Clients reconnect when they need to."""
 MAX_NEW = 256
 """The limit on concurrent new connections per address. A whole site may share one address."""
 MAX_NEW_IN_ALL = 16384
-"""The limit for all addresses together. Each connection may fill buffers of about 1 MB."""
+"""The limit on new connections from all addresses. Each may fill buffers of about 1 MB."""
 MAX_NEW_FOR_STRANGERS = 256
-"""Replaces `MAX_NEW_IN_ALL` for an address from which no pass has come yet. Each connection costs a
-TLS handshake on the thread that closes rounds, and this allows about 25 of them a second. From more
-than 64 addresses, more get through, because of `MIN_NEW_PER_STRANGER`."""
+"""Replaces `MAX_NEW_IN_ALL` for *strangers*: addresses that have never shown a pass. Each
+connection costs a TLS handshake on the control thread, and this limit allows about 25 a second.
+With more than 64 addresses, `MIN_NEW_PER_STRANGER` raises the limit.
+"""
 MIN_NEW_PER_STRANGER = 4
-"""Their share doesn't fall below this. With 1, a check of the port would lock a new site out."""
+"""The smallest limit for one stranger. With 1, a test of the port would lock a new site out."""
 FEW_NEW = 8
-"""The limit per address once the limit for all is reached. It isn't 0, so that learners can still
-connect during a flood."""
+"""The limit per address once the overall limit is reached. It isn't 0, so that learners can still
+connect during a flood.
+"""
 MAX_KNOWN_HOSTS = 4096
 """How many addresses with a pass are remembered. With IPv6, one guest may have any number."""
 LOG_AGAIN_S = 60.0
@@ -73,7 +79,7 @@ _LANE_IN_HTTP = re.compile(b"\\A[A-Z]+ /" + _LANE_NAME + b"/")
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A listening socket. If the address isn't available, raises OSError that says what to do."""
+    """Open a listening socket. If the address isn't available, raises an OSError with advice."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
@@ -94,10 +100,10 @@ def listen(host: str, port: int) -> socket.socket:
 class MeteredHandler(web.RequestHandler):
     """Handles one connection, but only parses as many bytes as its quota allows.
 
-    aiohttp parses whatever arrives, on the thread that also closes rounds, and before any of our
-    checks run. A body sent in one-byte chunks, or a message sent as empty frames, could keep that
-    thread busy forever. A new connection therefore only gets a quota for the request line and
-    headers. The rest waits until that request has been accepted.
+    aiohttp parses whatever arrives, on the thread that also makes the syncer's decisions, and
+    before any of our checks run. A body sent in one-byte chunks, or a message sent as empty frames,
+    could keep that thread busy forever. A new connection therefore only gets a quota for the
+    request line and headers. The rest waits until that request has been accepted.
     """
 
     quota_bytes = HEAD_BYTES
@@ -117,7 +123,7 @@ class MeteredHandler(web.RequestHandler):
         return super().data_received(data) if data else None
 
     def set_quota(self, num_bytes: int) -> None:
-        """From now on, parse this many more bytes."""
+        """Allow this many more bytes to be parsed, and parse any that were held back."""
         self.quota_bytes = num_bytes
         held, self._held = self._held, b""
         if held and self.transport is not None:
@@ -149,19 +155,22 @@ class RequestLog(logging.LoggerAdapter[logging.Logger]):
 
 
 class Connections:
-    """Accepts connections. Anybody can open one, so those without a pass are limited: they get half
-    of the process's file descriptors, split fairly between addresses. Once those are used up, each
-    address may still open a few. An address gets a much smaller share until its first pass.
+    """Accepts connections, and limits how many new ones (without a pass yet) each address may have.
+
+    New connections get half of the process's file descriptors, split evenly between addresses. Once
+    that is used up, each address may still open a few. An address gets a much smaller share until
+    it has shown its first pass.
     """
 
     def __init__(self) -> None:
         self._max_new = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._unauthenticated: dict[web.RequestHandler, str] = {}
+        """The new connections, each with the address that it comes from."""
         self._num_by_host: Counter[str] = Counter()
         self._known_hosts: dict[str, None] = {}
-        """The addresses from which a pass has come, oldest first."""
+        """The addresses that have shown a pass, oldest first."""
         self._handed: dict[int, web.RequestHandler] = {}
-        """The new connections that are with a merger, by number."""
+        """The new connections that were handed to a merger, by connection number."""
         self._numbers = count(1)
         self._arriving: set[asyncio.Task[None]] = set()
         self._served = WeakSet[socket.socket]()
@@ -194,8 +203,8 @@ class Connections:
             await asyncio.wait(self._arriving)
 
     async def break_off(self) -> None:
-        """End the connections that are left. TLS waits for a goodbye that idle clients never send,
-        so they would stay open after the loop has ended.
+        """Force the remaining connections to close. TLS waits for a close notification that idle
+        clients never send, so they would stay open after the loop has ended.
         """
         for connection in list(self._served):
             with suppress(OSError):
@@ -243,6 +252,7 @@ class Connections:
             connection.close()
 
     async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
+        """Hand a connection to a merger if it carries tiles, and otherwise to the HTTP server."""
         number = next(self._numbers)
         handshake: dict[str, Any] = {}
         if self._tls is not None:
@@ -265,7 +275,7 @@ class Connections:
             self._loop.call_later(HEAD_S, self._close_if_new, protocol, number)
 
     async def _lane_of(self, connection: socket.socket) -> int | None:
-        """Look at a connection's first message, without taking it. None if it isn't for tiles."""
+        """Peek at a connection's first message, and return its lane. None if it isn't for tiles."""
         has_bytes, pause_s = asyncio.Event(), 0.0
         self._loop.add_reader(connection.fileno(), has_bytes.set)
         try:
@@ -288,7 +298,9 @@ class Connections:
         raise ConnectionError("it was closed at once")
 
     def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
-        """Whether this address may open another connection. If so, count it."""
+        """Whether this address may open another connection. If so, the connection is counted as
+        new.
+        """
         num_hosts = len({*self._num_by_host, host})
         limit = self._max_new
         if host not in self._known_hosts:
@@ -305,24 +317,26 @@ class Connections:
         return True
 
     def _close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
-        """Close a connection that hasn't shown a pass in time. A merger closes its own."""
+        """Close a connection that hasn't shown a pass in time. Mergers close their own
+        connections.
+        """
         self._handed.pop(number, None)
         if protocol in self._unauthenticated:
             self._stop_counting(protocol)
             protocol.force_close()
 
     def is_new(self, number: int) -> bool:
-        """Whether a connection that is with a merger has yet to show a pass."""
+        """Whether a connection that was handed to a merger has yet to show a pass."""
         return number in self._handed
 
     def admit_handed(self, number: int) -> None:
-        """Like `admit`, for a connection that is with a merger."""
+        """Record that a connection that was handed to a merger has shown a pass. See `admit`."""
         protocol = self._handed.pop(number, None)
         if protocol is not None:
             self.admit(protocol)
 
     def admit(self, protocol: web.RequestHandler) -> None:
-        """A connection has shown a pass, so its address no longer counts as a stranger's."""
+        """Record that a connection has shown a pass. Its address is then no longer a stranger."""
         host = self._unauthenticated.get(protocol)
         if host is None:
             return

@@ -1,6 +1,7 @@
-"""The way in over HTTP: checks every request's pass, and turns it into a call (`commands.py`).
+"""The HTTP middleware that authenticates each request, and the adapter from HTTP to `commands.py`.
 
-A request without a valid pass learns nothing about the run. Headers are never logged. Refusals are
+Clients send a *pass*, the access credential from their invite, in the Authorization header. A
+request without a valid pass learns nothing about the run. Headers are never logged. Refusals are
 counted, and answered with JSON: `{code, sentence}`.
 """
 
@@ -28,9 +29,9 @@ from atoll.syncer.context import Context
 HEALTH = "/healthz"
 DASHBOARD = "/"
 PASS = web.RequestKey("pass", Pass)
-"""The pass that came with the request."""
+"""The key under which a request stores its pass."""
 ALLOWANCE = web.RequestKey("allowance", Allowance)
-"""Set only on requests from guests."""
+"""The key under which a request from a guest (an untrusted learner) stores its rate limits."""
 STALL_S = 30.0
 """Give up on a request if nothing arrives for this long."""
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -38,7 +39,7 @@ Middleware = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
 
 
 def route(command: Command) -> web.RouteDef:
-    """Serve a command over HTTP."""
+    """Make the aiohttp route that serves a command."""
 
     async def handler(request: web.Request) -> web.Response:
         call = Call(
@@ -75,7 +76,7 @@ def _refusal(checks: PassChecks, error: Refusal) -> web.Response:
 def guard(secret: Secret, context: Context, connections: Connections, is_local: bool) -> Middleware:
     """Make the middleware that checks each request, and turns a Refusal into a response.
 
-    `is_local`: only this machine can reach the syncer, so its page needs no pass.
+    With `is_local`, only this machine can reach the syncer, so the dashboard needs no pass.
     """
     checks, observer_pass = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
 
@@ -132,7 +133,7 @@ def _is_own_dashboard(request: web.Request) -> bool:
 
 
 def handler_of(request: web.Request) -> MeteredHandler:
-    """The request's connection."""
+    """The handler of the request's connection, which limits how many bytes are parsed."""
     return cast(MeteredHandler, request.protocol)
 
 

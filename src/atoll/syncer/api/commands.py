@@ -1,7 +1,9 @@
-"""What a client can ask of the syncer, in a form that doesn't depend on how the request came in.
+"""The types and access checks for API requests, independent of how a request arrived.
 
-Each `Command` is one function with its method and path. HTTP requests (`authorize.py`) and letters
-(`mailbox.py`) both become a `Call`, go through the same `PassChecks`, and reach that function.
+A `Command` is one endpoint: a function with its method and path. Requests arrive over HTTP
+(`authorize.py`) or as files in a bucket (`mailbox.py`). Either kind becomes a `Call`, goes through
+the same `PassChecks`, and reaches the same function. A *pass* is the access credential in an
+invite.
 """
 
 from __future__ import annotations
@@ -21,16 +23,17 @@ from atoll.syncer.context import Context
 
 @dataclass(frozen=True)
 class Call:
-    """A request. `match` has the parts of its path that the command's path leaves open."""
+    """A request to a `Command`."""
 
     pass_: Pass
     learner: str
-    """The learner that it claims to come from; empty if it names none."""
+    """The learner that the request claims to come from; empty if it names none."""
     path: str
     match: Mapping[str, str]
+    """The values of the placeholders in the command's path, such as `{fragment}`."""
     query: Mapping[str, str]
     num_bytes: int | None
-    """The size of its body, if the sender gave it."""
+    """The size of the body, if the sender declared it."""
     receive: Callable[[], Awaitable[bytes]]
 
     async def body(self, limit_bytes: int) -> bytes:
@@ -44,14 +47,16 @@ class Call:
 
 
 class Result(NamedTuple):
-    """The answer to a command."""
+    """The response to a command: an HTTP status, and a JSON body."""
 
     status: int = 200
     body: bytes = b""
 
 
 class Command(NamedTuple):
-    """`path` may leave parts open, such as `{fragment}`. `run` may raise Refusal or StoreError."""
+    """An endpoint. `path` may have placeholders, such as `{fragment}`. `run` handles a call, and
+    may raise Refusal or StoreError.
+    """
 
     method: str
     path: str
@@ -59,7 +64,7 @@ class Command(NamedTuple):
 
 
 def pass_in(authorization: str, secret: Secret) -> Pass:
-    """The pass in an Authorization header. Raises Refusal unless it is genuine."""
+    """Return the pass in an Authorization header. Raises Refusal unless its signature is valid."""
     found = presented(authorization, secret)
     if found is None:
         raise Refusal(401, "unauthorized", "this needs the pass from the run's invite")
@@ -67,13 +72,17 @@ def pass_in(authorization: str, secret: Secret) -> Pass:
 
 
 class PassChecks:
-    """The checks for everybody whose pass is genuine. They raise Refusal."""
+    """Checks expiry, revocation, rate limits and role for a pass with a valid signature. A failed
+    check raises Refusal.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     def allowance(self, pass_: Pass) -> Allowance | None:
-        """The limits of a guest's pass. Other passes have none."""
+        """The rate limits of a guest (an untrusted learner). None for other passes, which have
+        none.
+        """
         if not pass_.is_guest:
             return None
         return self._context.allowances.setdefault(pass_.claim, Allowance(pass_))
@@ -91,7 +100,9 @@ class PassChecks:
     def permit(
         self, pass_: Pass, method: str, path: str, match: Mapping[str, str], protocol: str | None
     ) -> None:
-        """Check the protocol version and the run, and that the pass's role allows this."""
+        """Check the protocol version, the run's name, and that the pass's role allows this
+        request.
+        """
         if not path.startswith("/atoll/"):
             return
         try:
@@ -112,7 +123,7 @@ class PassChecks:
             raise Refusal(403, "role", _MAY_NOT[needed])
 
     def refused(self, error: Refusal) -> Result:
-        """Count a refusal, and return its answer."""
+        """Count a refusal, and return the response for it."""
         self._context.counts.refuse(error.code)
         return Result(
             error.status, json.dumps({"code": error.code, "sentence": error.sentence}).encode()
@@ -129,5 +140,5 @@ _MAY_NOT = {
 
 
 def price_of(match: Mapping[str, str]) -> float:
-    """What a guest pays for a request (`syncer/allowance.py`)."""
+    """How many seconds a request is charged to a guest's rate limit (`syncer/allowance.py`)."""
     return CHEAP_S if "fragment" in match else COSTLY_S

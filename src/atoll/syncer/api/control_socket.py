@@ -1,13 +1,15 @@
-"""The control WebSocket: passes learners' messages to `reception.py`, and sends news back.
+"""The control WebSocket: passes each learner's messages to `reception.py`, and sends the syncer's
+back.
 
-The first message has a deadline. If a message is invalid, or claims to be from another learner, the
-connection is closed with the reason, and the core never sees the message.
+Control messages are small reports and instructions; tensors travel on other connections. The first
+message has a deadline. If a message is invalid, or claims to be from another learner, the
+connection is closed with the reason, and the syncer's core never sees the message.
 
 A message mostly repeats the one before, so trusted learners' messages are compressed. Otherwise the
-reports of ten steps a second could fill a very thin link by themselves.
+reports of ten steps a second could use up a very slow link's bandwidth.
 
-Each connection has a bounded queue for news. A learner that doesn't read is disconnected, so it
-can't slow down the others. Everything here runs on the control thread.
+Each connection has a bounded queue of outgoing messages. A learner that doesn't read is
+disconnected, so it can't slow down the others. Everything here runs on the control thread.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ REASON_BYTES = 120
 
 
 class SocketLink(Link):
-    """One WebSocket."""
+    """A learner's control connection over a WebSocket."""
 
     def __init__(
         self,
@@ -55,7 +57,7 @@ class SocketLink(Link):
         self._close_code = REFUSED
 
     def send(self, frame: str) -> None:
-        """Queue a message."""
+        """Queue a message. If the queue is full, drop the connection."""
         if self.why:
             return
         self._waiting_bytes += len(frame)
@@ -87,7 +89,7 @@ class SocketLink(Link):
                 return
 
     def write_failed(self, error: Exception) -> None:
-        """End the connection, or the learner would keep one on which it never hears anything."""
+        """Drop the connection after `write` has failed, or the learner would wait on it forever."""
         if not isinstance(error, ConnectionError):
             log_crash(error)
         self._abort()
@@ -177,6 +179,7 @@ class ControlSocket:
             hello_by_s = None
 
     def _refuse(self, link: Link, code: str, sentence: str) -> str:
+        """Close a link because of an invalid or missing message, and return the reason."""
         self._driver.context.counts.refuse(code)
         link.close(REFUSED, f"{code}: {sentence}")
         return f"{code}: {sentence}"

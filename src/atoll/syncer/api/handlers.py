@@ -1,7 +1,8 @@
-"""The commands for everything but fragments: status, settings, layout, the operator's orders.
+"""The API endpoints that don't transfer tensors: status, settings, layout, and operator's commands.
 
-The first trusted learner's layout becomes the run's, once it is on disk, and so do its model files.
-Later ones are compared with them. A guest never describes the model: it waits for a trusted site.
+The *layout* says how the model is split into fragments. The first trusted learner's layout and
+model files (config, tokenizer) become the run's, and later learners' are compared with them. A
+guest (an untrusted learner) never defines the model: it has to wait for a trusted site.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ NEWEST_EVENTS = 50
 POLL_S = 0.1
 LARGE_BODIES = 4
 """How many layouts or model files may arrive at once. Each may be 64 MB, and more when parsed.
-Guests only get half of these places, or they could keep the first site from sending its files."""
+Guests only get half of these slots, or they could keep the first site from sending its files.
+"""
 FREE_CPU_S, PENALTY = 0.5, 10
 """If a large body takes more than `FREE_CPU_S` of CPU time, its sender has to wait `PENALTY` times
 the excess before it may send another.
@@ -81,7 +83,7 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Handlers:
-    """The handlers for everything but fragments."""
+    """The handlers of all endpoints except the transfers of tensors (`transfers.py`)."""
 
     def __init__(
         self, reception: Reception, board: StatusBoard, history: History, secret: Secret
@@ -96,10 +98,12 @@ class Handlers:
         self._layout_lock = threading.Lock()
         self._collecting: Future[Status] | None = None
         self._next_allowed_s: dict[tuple[str, str], float] = {}
-        """By path and sender: when the next large body is allowed; infinite during an upload."""
+        """For each path and sender, when it may send its next large body; infinite during an
+        upload.
+        """
 
     def routes(self) -> list[web.RouteDef]:
-        """What only browsers and monitors ask for."""
+        """The endpoints that are only served over HTTP, for browsers and monitoring."""
         return [
             web.get(HEALTH, self.health),
             web.get("/metrics", self.metrics),
@@ -107,7 +111,7 @@ class Handlers:
         ]
 
     def commands(self, root: str) -> list[Command]:
-        """What can also be asked in a letter."""
+        """The endpoints that are served both over HTTP and through a bucket (`mailbox.py`)."""
         return [
             Command("GET", STATUS, self.status),
             Command("GET", HISTORY, self.history),
@@ -128,7 +132,7 @@ class Handlers:
         ]
 
     async def health(self, _: web.Request) -> web.Response:
-        """Whether the process is working."""
+        """Respond with 200 if the control thread is responsive."""
         await self._control.answer(lambda: None)
         response = web.json_response({"ok": True})
         response.force_close()  # no pass is needed here, so don't keep the connection open
@@ -140,7 +144,9 @@ class Handlers:
         return Result(body=msgspec.json.encode(plain))
 
     async def _status(self) -> Status:
-        """The status. Concurrent requests share a result, so that they don't delay decisions."""
+        """Collect the status. Concurrent requests share one result, so they don't delay
+        decisions.
+        """
         if self._collecting is None or self._collecting.done():
             self._collecting = self._control.ask(self._board.status)
         return await asyncio.shield(asyncio.wrap_future(self._collecting))
@@ -178,7 +184,8 @@ class Handlers:
         settings = run.parameters.settings if run else self._context.settings
         plain = settings.for_learners(log.epoch, layout)
         if run and run.state.workload.sites and not run.state.workload.length.step_size:
-            # No founder has a step size, so the run counts steps, whatever their samples.
+            # None of the run's first sites reported its samples per step, so the run counts steps,
+            # whatever their batch size.
             plain["divide_batch"] = False
         plain["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):
@@ -195,7 +202,9 @@ class Handlers:
         return Result(202)
 
     async def sites(self, call: Call) -> Result:
-        """`atoll up` is starting the sites in the body. That continues a suspended run."""
+        """Record the sites that `atoll up` is starting, listed in the body. Resumes a suspended
+        run.
+        """
         try:
             listed = msgspec.json.decode(await call.body(SMALL_BYTES), type=ev.Listed)
         except msgspec.DecodeError as error:
@@ -231,7 +240,7 @@ class Handlers:
         return Result(202)
 
     async def evaluation(self, call: Call) -> Result:
-        """Record the held-out `?loss=` of the merged model, for the run's page."""
+        """Record the held-out `?loss=` of the merged model, for the dashboard."""
         loss, pass_ = _number(call, "loss"), call.pass_
         if pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
@@ -240,18 +249,22 @@ class Handlers:
         return Result(202)
 
     async def expect_final_loss(self, call: Call) -> Result:
-        """`?site=` may evaluate the final model, so don't exit as soon as the run has ended."""
+        """Record that `?site=` may evaluate the final model, so that the syncer waits before
+        exiting.
+        """
         self._history.expect(_trusted_site(call))
         return Result(202)
 
     async def final_loss(self, call: Call) -> Result:
-        """`?site=` is done. Its `?loss=` on the final model, if it has one, goes on the page."""
+        """Record that `?site=` has finished, and its `?loss=` on the final model if it has one."""
         loss = _number(call, "loss") if "loss" in call.query else None
         self._history.finish(_trusted_site(call), loss)
         return Result(202)
 
     async def done(self, call: Call) -> Result:
-        """The loop of `?site=` has ended by itself after `?steps=`. That may end the run."""
+        """Record that the training loop of `?site=` has ended after `?steps=`. That may end the
+        run.
+        """
         name, steps = _trusted_site(call), int(min(LARGEST, max(0, _number(call, "steps"))))
         self._history.finish(name, None)
         finished = ev.Finished(name, steps)
@@ -261,7 +274,9 @@ class Handlers:
         return Result(202)
 
     async def given_up(self, call: Call) -> Result:
-        """`?site=` has failed for good. End the run if the other sites have finished."""
+        """Record that `?site=` has failed for good. The run ends if the other sites have
+        finished.
+        """
         name = _trusted_site(call)
         self._history.finish(name, None)
         await self._control.answer(self._driver.open_run().tell, ev.GaveUp(name))
@@ -277,7 +292,9 @@ class Handlers:
         return Result(body=run.parameters.layout_json)
 
     async def put_layout(self, call: Call) -> Result:
-        """201: it is now the run's layout; 200: it already was; 409: the run's layout differs."""
+        """Receive a learner's layout. Responds with 201 if it becomes the run's layout, 200 if it
+        matches the run's, and 409 if it doesn't.
+        """
         run, num_bytes = self._driver.run, call.num_bytes or 0
         if run is None and call.pass_.is_guest:
             text = "a guest can only join after a trusted site, which brings the model"
@@ -315,15 +332,19 @@ class Handlers:
     # ------------------------------------------------------------ the model's files
 
     async def get_model_files(self, _: Call) -> Result:
-        """The files that are exported next to the weights."""
+        """Return the files that are exported next to the weights, such as the config and
+        tokenizer.
+        """
         saved = await self._work(self._files.read)
         return Result(body=saved.body)
 
     async def put_model_files(self, call: Call) -> Result:
-        """201: saved; 200: the run already has some; 409: they conflict with those."""
+        """Receive a learner's model files. Responds with 201 if they were saved, 200 if the run
+        already has files, and 409 if they conflict with the saved files.
+        """
         if call.pass_.is_guest:
-            # Its files are never saved, only compared with ours. Skip that if they are much larger,
-            # since 64 MB stalls the syncer for seconds.
+            # A guest's files are never saved, only compared with the run's. Skip that if they are
+            # much larger, since 64 MB stalls the syncer for seconds.
             saved = await self._work(self._files.read)
             is_much_larger = (call.num_bytes or 0) > 2 * len(saved.body) + SMALL_BYTES
             if saved.conventions is None or is_much_larger:
@@ -341,11 +362,12 @@ class Handlers:
     async def _process_large_body(
         self, call: Call, limit_bytes: int, process: Callable[[bytes], bool]
     ) -> bool:
-        """Read a large body, and pass it to `process` on a worker.
+        """Read a layout or model files, and return the result of calling `process` on it on a
+        worker.
 
-        Each sender may only send one at a time, and has to pause after one that was slow to
-        process. If `process` finds that the learner's model doesn't match the run, the status shows
-        that.
+        Each sender may only send one such body at a time, and has to pause after one that was slow
+        to process. If `process` finds that the learner's model doesn't match the run, the status
+        shows that.
         """
         name, pass_, took_s = call.learner, call.pass_, 0.0
         who = (call.path, name if pass_.name == ANYBODY else pass_.name)
@@ -377,13 +399,14 @@ class Handlers:
             self._next_allowed_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - FREE_CPU_S)
 
     async def _blame(self, call: Call, why: str) -> None:
+        """Show in the status that the caller's model doesn't match the run's."""
         if call.pass_.admits(call.learner):
             reason = Reason(ANOTHER_MODEL, why)
             await self._control.answer(self._context.notes.blame, call.learner, reason)
 
 
 def _trusted_site(call: Call) -> str:
-    """The `?site=`, if the pass is for that site and isn't a guest's."""
+    """Return the name in `?site=`. Raises Refusal unless the caller is that site, and no guest."""
     name = call.query.get("site", "")
     if call.pass_.is_guest or not is_name(name) or not call.pass_.admits(name):
         raise Refusal(403, "role", "only a trusted site can report how it has finished")
@@ -391,7 +414,7 @@ def _trusted_site(call: Call) -> str:
 
 
 def _number(call: Call, name: str) -> float:
-    """A number in the query; 0 if it is missing."""
+    """Parse a query parameter as a finite number; 0 if it is missing."""
     try:
         number = float(call.query.get(name, "0"))
     except ValueError:

@@ -1,13 +1,18 @@
-"""The syncer's end of the mailbox: reads letters from the run's store, and writes replies.
+"""Serves learners that can't connect to the syncer, and exchange files with it in a bucket instead.
 
-It lists `in/` twice a second, reads each process's newest letter, and deletes them all. A letter's
-control message goes to `reception.py`, and its commands go to the functions that also answer over
-HTTP (`commands.py`). All that it keeps about a process (`_Sender`) may be lost: the next letter has
-it.
+A client process writes *letters*: signed files with its newest control message and its open
+commands. The syncer answers with *replies*. Each invite has a folder, and each process has a
+*postbox* (a prefix of file names) in that folder. `common/protocol/letters.py` defines the format.
 
-**A bad file hurts only its writer.** A guest can put anything into its folder, even after its
-invite was revoked. So each folder has its own small share of the listing, the threads and the
-memory (`_Folder`), no folder waits for another, and all that is listed is deleted, readable or not.
+This module lists `in/` twice a second, reads each process's newest letter, and deletes all of its
+letters. The control message goes to `reception.py`, and the commands go to the functions that also
+answer over HTTP (`commands.py`). The state kept per process (`_Sender`) may be lost at any time,
+because the next letter repeats everything that is needed.
+
+**A bad file hurts only its writer.** A guest (an untrusted learner) can put anything into its
+folder, even after its invite was revoked. So each folder has its own small share of the listing,
+the threads and the memory (`_Folder`), no folder waits for another, and every listed file is
+deleted, readable or not.
 
 Everything here runs on the control thread, except for the calls to the store.
 """
@@ -67,9 +72,9 @@ RETRY_S = 1.0
 LOG_AGAIN_S = 600.0
 MAX_THREADS, FOLDER_THREADS = 256, 8
 OWN = "/"
-"""In place of a folder's name, for the threads that list and sweep."""
+"""Used instead of a folder's name for the mailbox's own work: listing, and deleting old files."""
 SMALL_BYTES = 1 << 18
-"""A folder may have only one larger letter or reply in memory."""
+"""Each folder may have only one letter or reply larger than this in memory at a time."""
 MAX_UNREAD = 200
 """A process gets no more replies while it has this many unread."""
 
@@ -79,7 +84,7 @@ T = TypeVar("T")
 
 @dataclass
 class _Folder:
-    """What all holders of one invite share."""
+    """The share of threads and memory for one folder, which all holders of an invite use."""
 
     threads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FOLDER_THREADS))
     large: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -88,7 +93,9 @@ class _Folder:
 
 
 class SyncerMailbox:
-    """Call `open` and `close` on the control thread."""
+    """Polls the store for letters, and handles them. Call `open` and `close` on the control
+    thread.
+    """
 
     def __init__(
         self,
@@ -111,7 +118,8 @@ class SyncerMailbox:
     def open(self) -> None:
         """Start reading letters."""
         for loop in (self._poll(), self._sweep(TO, SWEEP_S), self._sweep(UPLOADS, ABANDONED_S)):
-            self.start(loop, on_crash=self._on_fatal)  # a syncer that is deaf must not look alive
+            # A crash here stops the syncer, so that a standby can take over.
+            self.start(loop, on_crash=self._on_fatal)
 
     async def close(self) -> None:
         """Stop. Letters that arrive from now on are for the next syncer."""
@@ -126,8 +134,8 @@ class SyncerMailbox:
     ) -> asyncio.Task[None]:
         """Run a task until it ends or the mailbox closes.
 
-        A crash over one sender's letter is only logged. The letter stays in the store, so it would
-        stop every later syncer too.
+        By default a crash is only logged. If one bad letter stopped the syncer, it would stay in
+        the store and stop every later syncer too.
         """
         task = start_task(work, on_crash=on_crash)
         self._tasks.add(task)
@@ -135,7 +143,7 @@ class SyncerMailbox:
         return task
 
     async def in_thread(self, folder: str, function: Callable[..., T], *args: object) -> T:
-        """Use the store, in one of this folder's threads."""
+        """Run a blocking call to the store on a thread, counted against this folder's share."""
         async with self.folders[folder].threads:
             return await asyncio.wrap_future(self._pool.submit(function, *args))
 
@@ -162,6 +170,7 @@ class SyncerMailbox:
             await asyncio.sleep(self.store.poll_s)
 
     def _start_reading(self, folder: str, names: list[str]) -> None:
+        """Start one task for each postbox in a folder that has letters and isn't being read yet."""
         by_postbox = defaultdict[Postbox | None, list[tuple[int, str]]](list)
         for name in names:
             postbox, number = postbox_in(name) or (None, 0)
@@ -190,6 +199,7 @@ class SyncerMailbox:
         self.folders[folder].reading.remove(postbox)
 
     async def _read(self, postbox: Postbox, number: int, name: str) -> None:
+        """Download a letter, verify its signature, and pass it to its sender's `_Sender`."""
         body = await self.in_thread(postbox.folder, self.store.get, name, SMALL_BYTES)
         is_large = body == b""
         async with self.folders[postbox.folder].large if is_large else nullcontext():
@@ -217,7 +227,7 @@ class SyncerMailbox:
                 await sender.commands_done()
 
     def command_for(self, method: str, path: str) -> tuple[Command | None, dict[str, str]]:
-        """The command with this method and path, and the parts that its path leaves open."""
+        """Find the command with this method and path, and the values of its path's placeholders."""
         for pattern, command in self._commands:
             found = pattern.fullmatch(path)
             if found and command.method == method:
@@ -225,8 +235,9 @@ class SyncerMailbox:
         return None, {}
 
     async def _sweep(self, top: str, period_s: float) -> None:
-        """Delete what nobody has read for a whole period: the replies to forgotten processes, or
-        the tiles of uploads that were given up. Mergers delete all tiles that they read.
+        """Keep deleting the files under `top` that have been there for a whole period. They are
+        replies to forgotten processes, or tiles of abandoned uploads: mergers delete the tiles that
+        they read.
         """
         before: set[str] = set()
         while True:
@@ -247,13 +258,13 @@ class SyncerMailbox:
 
 
 def _pattern_of(path: str) -> re.Pattern[str]:
-    """Matches a command's path, with a named group for each open part, such as `{fragment}`."""
+    """A regex for a command's path, with a named group for each placeholder, like `{fragment}`."""
     return re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path))
 
 
 class _LetterLink(Link):
-    """The driver's link to a process that writes letters. After `close`, the process's next
-    message opens a new one.
+    """The control connection to a process that writes letters. After `close`, the process's next
+    message opens a new link.
     """
 
     def __init__(self, sender: _Sender, reception: Reception) -> None:
@@ -261,25 +272,31 @@ class _LetterLink(Link):
         self._sender, self._reception = sender, reception
 
     def send(self, frame: str) -> None:
-        """See `Link`. News is cumulative, so it replaces any that wasn't written yet."""
+        """Put a message into the next reply. Messages are cumulative, so it replaces an unsent
+        one.
+        """
         if not self.why:
             self._sender.frame = frame
             self._sender.has_news.set()
 
     def close(self, code: int, reason: str) -> None:
-        """See `Link`."""
+        """Close the link, and tell `Reception` that it has ended."""
         if not self.why:
             self.why = reason
             self._reception.driver.context.control.ask(self._reception.gone, self, reason)
 
 
 def _awaits_ticket(asked: Asked) -> bool:
-    """Whether this is an order whose sender hasn't learned the ticket yet."""
+    """Whether this is an operator's command, such as `stop`, that has no ticket yet. The *ticket*
+    is a random token from the syncer's replies, which keeps such commands from being replayed.
+    """
     return is_order(asked.path) and not asked.ticket
 
 
 class _Sender:
-    """One process that writes letters. For a guest, it counts as a connection (`Allowance`)."""
+    """The state for one process that writes letters: its running commands, and its next reply. For
+    a guest's rate limit (`Allowance`), it counts as a connection.
+    """
 
     def __init__(self, mailbox: SyncerMailbox, postbox: Postbox, pass_: Pass) -> None:
         self.pass_ = pass_
@@ -289,7 +306,9 @@ class _Sender:
         self._seen_s = time.monotonic()
         self._last_letter = -1
         self._open: set[int] = set()
-        """The commands in its newest letter that are running or answered, by number."""
+        """The numbers of the commands in the newest letter that are running or have been
+        answered.
+        """
         self._running: set[asyncio.Task[None]] = set()
 
         # What the next reply will say.
@@ -300,7 +319,9 @@ class _Sender:
         self._written = self._heard = self._deleted = 0
         """The numbers of the last reply that was written, read, and deleted."""
         self._may_lack_a_reply = False
-        """Whether the next reply should fill the first gap after those that it has read."""
+        """Whether a reply may have been lost. If so, the next reply takes the first free number
+        after the last reply that the process has read.
+        """
         self._writing = mailbox.start(self._write_replies())
         mailbox.senders[postbox] = self
 
@@ -309,7 +330,7 @@ class _Sender:
         return self._mailbox.senders.get(self._postbox) is not self
 
     def abort(self, why: str = LOST_LINK) -> None:
-        """Forget this process, and with it the ticket for its orders."""
+        """Forget this process. Its ticket for operator's commands becomes invalid."""
         if not self.is_closing():
             del self._mailbox.senders[self._postbox]
         self._writing.cancel()
@@ -327,8 +348,8 @@ class _Sender:
         self._heard = max(self._heard, letter.heard)
         self._written = max(self._written, self._heard)
         if not letter.frame and not letter.is_last:
-            # It may be waiting for a reply that got lost. Only `_write` acts on that, because
-            # it may be in the middle of writing that very reply.
+            # The process may be waiting for a reply that got lost. Only `_write` acts on that,
+            # because it may be in the middle of writing that very reply.
             self._may_lack_a_reply = True
             if not letter.asked or any(map(_awaits_ticket, letter.asked)):
                 self.has_news.set()
@@ -377,6 +398,7 @@ class _Sender:
             raise Refusal(422, error.code, error.sentence) from error
 
     async def _answer(self, asked: Asked, protocol: int) -> None:
+        """Run a command, and put its result into the next reply."""
         try:
             result = await self._run(asked, protocol)
         except Refusal as error:
@@ -391,6 +413,7 @@ class _Sender:
             self.has_news.set()
 
     async def _run(self, asked: Asked, protocol: int) -> Result:
+        """Apply the same checks as to an HTTP request, and run the command."""
         path, _, query = asked.path.partition("?")
         command, match = self._mailbox.command_for(asked.method, path)
         await self._checks.admit(self.pass_, self._postbox.learner, self, price_of(match))
@@ -426,11 +449,16 @@ class _Sender:
     # ------------------------------------------------------------ replies out
 
     def read_replies(self) -> list[str]:
-        """The replies that it has read since the last call. They can be deleted."""
+        """The file names of the replies that the process has read since the last call, for
+        deletion.
+        """
         first, self._deleted = max(self._deleted, self._heard - MAX_UNREAD), self._heard
         return [self._postbox.reply(number + 1) for number in range(first, self._heard)]
 
     async def _write_replies(self) -> None:
+        """Write a reply whenever there is something to say, or as a heartbeat, until the process
+        goes silent. Then forget the process.
+        """
         while self._running or time.monotonic() < self._seen_s + SILENT_S:
             with suppress(TimeoutError):
                 async with asyncio.timeout(ALIVE_S):
@@ -444,7 +472,9 @@ class _Sender:
         self.abort()
 
     async def _write(self) -> bool:
-        """Write one reply. If that fails, its content stays for the next one."""
+        """Write one reply. Returns False if the process has too many unread replies. Content that
+        couldn't be written stays for the next reply.
+        """
         answers, num_bytes = list[Answered](), 0
         for answer in self._answers.values():
             if num_bytes < SMALL_BYTES:

@@ -1,7 +1,8 @@
-"""The one way in for a learner's messages, from a WebSocket or from the mailbox.
+"""Checks learners' control messages, from a WebSocket or the mailbox, and passes them to the core.
 
-The core knows nothing about invites. So they are checked here, before it sees a message, and
-revoked here. Everything runs on the control thread, except for `count_traffic`.
+The core (the syncer's state machine) knows nothing about access control. So each message's *pass*,
+the credential in the learner's invite, is checked here first, and invites are revoked here.
+Everything runs on the control thread, except for `count_traffic`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ class Reception:
         self._context = driver.context
 
     async def hear(self, link: Link, frame: str, account: TimeAccount) -> None:
-        """Pass on a learner's message, and charge for it. Raises WireError."""
+        """Decode a learner's message, queue it for the core, and charge the sender's rate limit.
+        Raises WireError if it is malformed.
+        """
         began_s = time.thread_time()
         standing = decode(frame, Standing)
         took_s = time.thread_time() - began_s
@@ -47,6 +50,9 @@ class Reception:
         await account.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
 
     def _heard(self, link: Link, standing: Standing) -> None:
+        """Give a decoded message to the core if its pass is valid, and otherwise refuse the
+        learner.
+        """
         run = self.driver.open_run()
         try:
             self._context.revocations.check(link.pass_, standing.learner)
@@ -94,7 +100,7 @@ class Reception:
             link.close(REFUSED, f"{why.code}: {why.sentence}")
 
     def gone(self, link: Link, why: str) -> None:
-        """A control connection has ended."""
+        """Tell the core that a control connection has ended."""
         key = (link.learner, link.process)
         if self.driver.links.get(key) is not link:
             return  # it was replaced, or never sent a message

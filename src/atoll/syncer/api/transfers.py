@@ -1,11 +1,17 @@
-"""The syncer's part in transfers. It decides, and the bytes go to the mergers or through a bucket.
+"""Authorizes and tracks uploads and downloads of tensors. The bytes themselves never pass through
+here.
 
-**An upload** is a set of tiles, followed by a commit. `admit` lets each tile into a merger, once
-its name and size have been checked. `commit` has the mergers check what they have. When its answer
-is empty, the core has the pseudo-gradient, or version 0 is in the log.
+A fragment travels as *tiles*, chunks of a few MB, between a learner and the mergers or a bucket. A
+merger asks `TransferDesk.admit` about each request, which checks the client's *pass* (the access
+credential in its invite).
 
-**A download** begins with `chain`, which says which files make up the newest version. `admit` only
-lets out files that are in the log.
+**An upload** is a pseudo-gradient, or version 0 (the initial weights), of one fragment. The learner
+sends all tiles, and then a *commit* with their digests. `admit` checks each tile's name and size.
+`commit` has the mergers check what has arrived, and lists any missing tiles. An empty response
+means that the core has the pseudo-gradient, or that version 0 is in the log.
+
+**A download** begins with `chain`, which lists the files that make up the newest version. `admit`
+only allows downloads of files that are in the log.
 
 Everything here runs on the control thread, except for the methods of `GateCalls`.
 """
@@ -84,11 +90,10 @@ _FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|rounded|)([
 
 @dataclass(frozen=True)
 class UploadTarget:
-    """What an upload's path refers to. Version 0 counts as pseudo-gradient 0 of the incarnation
-    that sends it.
+    """What an upload's path refers to: one fragment of a pseudo-gradient or of version 0.
 
-    `is_done` means that the pseudo-gradient is already merged, or version 0 is on disk, so the
-    bytes are no longer needed.
+    Version 0 gets a made-up `id` with the number 0. `is_done` means that the pseudo-gradient is
+    already merged, or version 0 is on disk, so the bytes are no longer needed.
     """
 
     id: PseudoGradientId
@@ -103,12 +108,13 @@ class UploadTarget:
 
     @property
     def path(self) -> str:
+        """The upload's path, relative to the run's root."""
         template = INITIAL if self.is_initial else PSEUDO_GRADIENT
         return template.format(id=self.id, fragment=self.fragment)
 
 
 class TransferDesk:
-    """Answers everything that learners and mergers ask about tiles. Its methods raise Refusal."""
+    """Handles all requests from learners and mergers about tiles. Its methods raise Refusal."""
 
     def __init__(self, reception: Reception, secret: Secret, connections: Connections) -> None:
         driver = reception.driver
@@ -120,7 +126,9 @@ class TransferDesk:
         """Held while version 0 of a fragment is logged, because the first complete one wins."""
 
     def commands(self, root: str) -> list[Command]:
-        """The requests that come to the syncer itself."""
+        """The endpoints that the syncer serves itself: `chain` and `commit`. Mergers serve the
+        tiles.
+        """
 
         async def commit(call: Call) -> Result:
             committed = await self.commit(call)
@@ -133,7 +141,11 @@ class TransferDesk:
     # ------------------------------------------------------------ commits
 
     async def commit(self, call: Call) -> Committed:
-        """All tiles were sent. The path of version 0 names no pseudo-gradient."""
+        """Complete an upload after the learner has sent all its tiles.
+
+        The learner repeats this call if the result lists missing tiles, or says that the mergers
+        are still reading them. The path has no `id` for version 0.
+        """
         pass_, fragment = call.pass_, call.match["fragment"]
         num_tiles = len(self._tiles(self._fragment(fragment)))
         raw = await call.body(COMMIT_BYTES + DIGEST_BYTES * num_tiles)
@@ -218,7 +230,8 @@ class TransferDesk:
         """Hand a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
         defect = "" if checked.is_finite else "non_finite"
         if checked.codecs - {codec_of(pseudo_gradient.coding, self._context.settings.uplink)}:
-            defect = "malformed"  # work with fewer bits is judged more leniently
+            # It must use the codec it claims: fewer bits are judged more leniently.
+            defect = "malformed"
         self._reception.note_pass(pseudo_gradient.id.learner, pass_)
         for effect in self._driver.open_run().tell(ev.Arrived(pseudo_gradient, defect)):
             if isinstance(effect, fx.Refuse) and effect.reason.code != "duplicate":
@@ -229,7 +242,9 @@ class TransferDesk:
                 raise _rejection(effect.reason)
 
     async def _commit_initial(self, reserved: Reserved, checked: Checked) -> None:
-        """Log a complete upload of version 0. Its files are deleted unless it ends up `sealed`."""
+        """Log a complete upload of version 0. If another upload was logged first, or this one is
+        invalid, it doesn't end up `sealed`, and dropping it deletes its files.
+        """
         upload = reserved.upload
         try:
             if not checked.is_finite:
@@ -257,8 +272,9 @@ class TransferDesk:
     def _target(
         self, pass_: Pass, claimed: str, id_text: str | None, fragment_text: str
     ) -> UploadTarget:
-        """The upload that a path names, unless it can never be merged. The path of version 0 has no
-        learner's name, so for that the `claimed` one is used.
+        """Resolve an upload's path. Raises Refusal if the upload can never be used. For version 0,
+        `id_text` is None, and the sender is the learner that the request claims to be from
+        (`claimed`).
         """
         fragment = self._fragment(fragment_text)
         if id_text is None:
@@ -295,8 +311,9 @@ class TransferDesk:
         return UploadTarget(id, fragment, id.learner, is_done)
 
     def _initialiser(self, claimed: str) -> Member:
-        """The learner that sends version 0: the `claimed` one, or the initialiser if the request
-        names none. Raises Refusal unless it was asked for that.
+        """The learner that is sending version 0: `claimed`, or the learner that the core chose if
+        the request names none. Raises Refusal unless the core asked that learner for the initial
+        weights.
         """
         state = self._driver.open_run().state
         member = state.roster.present(claimed or state.initialiser)
@@ -310,7 +327,7 @@ class TransferDesk:
 
         Raises Refusal if it can never be merged, which avoids a wasted upload. Only the
         pseudo-gradient's ID is known at this point. The core does the full check when the
-        pseudo-gradient arrives (`admission.py`).
+        pseudo-gradient arrives (`core/method/admission.py`).
         """
         fate = self._driver.uploads.fate((id, number))
         if fate == MERGED:
@@ -333,6 +350,7 @@ class TransferDesk:
         return False
 
     def _reserve(self, target: UploadTarget, pass_: Pass) -> Reserved:
+        """Return the upload's memory reservation, making one if this is its first request."""
         uploads, key = self._driver.uploads, (target.id, target.fragment)
         reserved = uploads.find(key)
         if reserved is not None:
@@ -343,7 +361,8 @@ class TransferDesk:
         try:
             return uploads.open(key, num_bytes, pass_.name if pass_.is_guest else "")
         except Refusal as refused:
-            if refused.code == "memory" and not pass_.is_guest:  # nothing makes way for a guest
+            # The core only frees memory for trusted learners.
+            if refused.code == "memory" and not pass_.is_guest:
                 self._control.ask(self._driver.open_run().tell, ev.OutOfMemory())
             raise
 
@@ -356,7 +375,7 @@ class TransferDesk:
     # ------------------------------------------------------------ versions
 
     async def chain(self, call: Call) -> Result:
-        """The files of a fragment's newest version, for a reader that has version `?base=`."""
+        """List the files of a fragment's newest version, for a reader that has version `?base=`."""
         fragment, base = call.match["fragment"], call.query.get("base", "-1")
         if base != "-1" and not _NUMBER.match(base):
             raise Refusal(422, "malformed", f"base {base[:40]!r} is not a version")
@@ -375,18 +394,20 @@ class TransferDesk:
     # ------------------------------------------------------------ for the mergers, from any thread
 
     def admit(self, request: TileRequest) -> Future[Permit]:
-        """See `GateCalls`."""
+        """Decide whether a merger may serve a request for a tile. See `GateCalls`."""
         return asyncio.run_coroutine_threadsafe(self._admit(request), self._control.loop)
 
     def done(self, learner: str, upload: int, received: int, sent: int) -> None:
-        """See `GateCalls`."""
+        """Record the traffic of a request that a merger has finished. See `GateCalls`."""
         self._reception.count_traffic(learner, received, sent)
         if upload:
             with suppress(RuntimeError):  # the loop is closed
                 self._control.loop.call_soon_threadsafe(self._driver.uploads.tile_is_over, upload)
 
     async def _admit(self, request: TileRequest) -> Permit:
-        """The same checks as for other requests (`commands.py`), then those for a tile."""
+        """Apply the checks that every request gets (`commands.py`), and then the checks for
+        tiles.
+        """
         context, headers = self._context, request.headers
         has_pass, guest, max_connections = False, "", 0
         action: Denied | Receive | SendFile | SendFolded
@@ -399,7 +420,8 @@ class TransferDesk:
             is_computed = any(f".{kind}" in request.path for kind in _COMPUTED)
             is_costly = is_computed or self._connections.is_new(request.connection)
             await self._checks.admit(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
-            # Only now, or a guest whose requests are refused could make any number of handshakes.
+            # Do this only after the checks, or a guest whose requests are refused could make any
+            # number of TLS handshakes.
             self._connections.admit_handed(request.connection)
             has_pass = True
             action = self._action(request, pass_, learner)
@@ -411,6 +433,7 @@ class TransferDesk:
     def _action(
         self, request: TileRequest, pass_: Pass, learner: str
     ) -> Receive | SendFile | SendFolded:
+        """Parse a tile request's path, and return what the merger should do."""
         path = re.sub(r"\A/[^/]+", "", request.path)  # without the lane
         protocol = request.headers.get(PROTOCOL_HEADER.lower())
         self._checks.permit(pass_, request.method, path, {}, protocol)
@@ -430,6 +453,7 @@ class TransferDesk:
     def _receive(
         self, request: TileRequest, pass_: Pass, target: UploadTarget, text: str
     ) -> Receive:
+        """Check the upload of one tile, whose number is in `text`, and reserve memory for it."""
         tiles = self._tiles(target.fragment)
         tile = tiles[_number("tile", text, len(tiles))]
         if tile.owner(len(self._driver.mergers.mergers)) != request.merger:
@@ -451,6 +475,7 @@ class TransferDesk:
         return Receive(reserved.upload, tile.number, int(length))
 
     def _send(self, name: str, fragment_text: str, kind: str, number: str) -> SendFile | SendFolded:
+        """Check a download: the file has to belong to the fragment's current or previous chain."""
         fragment = self._fragment(fragment_text)
         newest = self._chain(fragment)
         before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
@@ -467,7 +492,7 @@ class TransferDesk:
 
 
 def _rejection(reason: Reason) -> Refusal:
-    """The answer for a pseudo-gradient that won't be merged."""
+    """The refusal for a pseudo-gradient that won't be merged."""
     return Refusal(STATUS_OF_CODE.get(reason.code, 409), reason.code, reason.sentence)
 
 
@@ -486,7 +511,7 @@ def _check_name(pass_: Pass, learner: str) -> None:
 
 
 def _pseudo_gradient_in(body: Commit, target: UploadTarget) -> PseudoGradient:
-    """The pseudo-gradient in a commit. It has to match the one in the path."""
+    """Parse the pseudo-gradient's description in a commit, and check that it matches the path."""
     try:
         pseudo_gradient = msgspec.json.decode(body.pseudo_gradient, type=PseudoGradient)
         check_limits(pseudo_gradient)
@@ -500,6 +525,8 @@ def _pseudo_gradient_in(body: Commit, target: UploadTarget) -> PseudoGradient:
 
 
 def _log_unless_refusal(error: Exception) -> None:
-    """A refusal is an answer. The learner gets it with its next commit, if it still asks."""
+    """Log a crash of a check. A Refusal isn't a crash: the learner gets it in response to a
+    commit.
+    """
     if not isinstance(error, Refusal):
         log_crash(error)

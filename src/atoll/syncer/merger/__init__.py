@@ -1,7 +1,8 @@
-"""Mergers: all tensor work on the syncer's side. The syncer decides, and never sees a tensor.
+"""Mergers do all tensor work on the syncer's side. The syncer decides, and never sees a tensor.
 
-A merger owns some tiles of every fragment. It receives them, merges them, and writes the result to
-the run's store. With two mergers and a fragment of three tiles, a round goes like this:
+Each fragment is split into *tiles* of a few MB (`tensors/tiles.py`), and a merger owns some tiles
+of every fragment. It receives them, merges them, and writes the result to the run's store. With two
+mergers and a fragment of three tiles, a round goes like this:
 
     learner                     syncer                            merger 0      merger 1
     PUT tiles 0, 1, 2 ────────► lets each request in ───────────► keeps 0, 2    keeps 1
@@ -20,7 +21,7 @@ the run's store. With two mergers and a fragment of three tiles, a round goes li
     on_ray.py     mergers on several machines
 
 A merger keeps nothing that can't be rebuilt from the store or sent again. So there is one way to
-recover: if a merger dies, the syncer starts again, as if it had died itself.
+recover: if a merger dies, the syncer restarts its service, as it would after its own crash.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class MergerLost(Exception):
 
 
 class MergerFailed(Exception):
-    """A merger couldn't do what it was asked to. `code` is that of an `orders.Failure`."""
+    """A merger couldn't complete a call. `code` is `STORE`, `FULL` or `NOT_FINITE`
+    (`orders.py`).
+    """
 
     def __init__(self, code: str, sentence: str) -> None:
         super().__init__(sentence)

@@ -1,8 +1,11 @@
-"""One merger: keeps the uploads of its tiles, merges them, and writes the results to the store.
+"""One merger: holds the uploads of its tiles, merges them, and writes the results to the store.
 
-It works on one group of tiles per thread, so its memory doesn't grow with a fragment's size, apart
-from the uploads themselves. Tiles don't affect each other, so the result has the same bits for any
-number of threads or mergers.
+A *tile* is a chunk of a fragment, and each tile belongs to one merger. The syncer calls the methods
+of `MergerCalls` (`orders.py`). `server.py` calls the others, to receive and send tiles.
+
+Each thread works on one group of tiles (such as one matrix) at a time, so apart from the uploads,
+memory use doesn't grow with a fragment's size. Groups don't affect each other, so the result is
+bitwise identical for any number of threads or mergers.
 """
 
 from __future__ import annotations
@@ -64,7 +67,9 @@ from atoll.threads import thread_pool
 READERS = 16
 """How many files to read from a bucket at once."""
 DROPPED_KEPT = 4096
+"""How many dropped uploads are remembered."""
 KEPT_VERSIONS = 2
+"""How many of the newest increments stay in memory for downloads."""
 
 log = logging.getLogger("atoll.syncer")
 
@@ -74,15 +79,16 @@ R = TypeVar("R")
 
 @dataclass
 class _UploadState:
-    """What has arrived of one upload."""
+    """The tiles of one upload that have arrived so far."""
 
     writer: TileWriter | None
-    """For version 0, which isn't kept in memory."""
+    """Writes the tiles of version 0 straight to the store. None for a pseudo-gradient."""
     tiles: dict[int, Measured] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
-    """Only of tiles that came without TLS, and so may have been damaged on the way."""
+    """The digests of the tiles that came without TLS, and so may have been damaged in transit."""
     is_finite: bool = True
     stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
+    """For each tile that is being received, a callback that aborts its transfer."""
 
     @property
     def arrived(self) -> Container[int]:
@@ -90,11 +96,13 @@ class _UploadState:
 
 
 class Merger:
-    """See `MergerCalls`. Its methods raise MergerFailed, and may be called from any threads."""
+    """Implements `MergerCalls`. Its methods raise MergerFailed, and may be called from any
+    thread.
+    """
 
     def __init__(self, setup: MergerSetup, blobs: Blobs) -> None:
-        # Tiles are merged side by side instead. On busy cores, torch's threads would spend a
-        # hundred times longer waiting for each other than computing.
+        # Parallelize over tiles instead of within operations. On busy cores, torch's threads would
+        # spend a hundred times longer waiting for each other than computing.
         torch.set_num_threads(1)
         self.blobs = blobs
         self.number = setup.number
@@ -114,7 +122,9 @@ class Merger:
         self._lock = threading.Lock()
         self._uploads: dict[int, _UploadState] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()
-        """A tile may arrive just after its upload was dropped, and mustn't bring it back."""
+        """The recently dropped uploads. A tile that arrives just after the drop mustn't revive
+        one.
+        """
         self._recent_increments: deque[dict[str, TileFile]] = deque(maxlen=KEPT_VERSIONS)
         """The files of the newest increments. Every learner is about to download them."""
 
@@ -125,21 +135,22 @@ class Merger:
         self._momentum.close()
 
     def ping(self) -> str:
-        """See `MergerCalls`."""
+        """Return why this merger is slower than it could be; empty if it isn't."""
         return FASTEST.trouble
 
     # ------------------------------------------------------------ uploads
 
     def has(self, upload: UploadId, tile: int) -> bool:
-        """Whether a tile has arrived. A second copy must not take memory."""
+        """Whether a tile has already arrived, so that a second copy can be discarded."""
         return tile in self._state_of(upload).arrived
 
     @contextmanager
     def receiving(
         self, upload: UploadId, tile: int, num_bytes: int, stop: Callable[[], None]
     ) -> Iterator[Tensor]:
-        """Memory for a tile to arrive in. `stop` is called if the upload is dropped meanwhile, or
-        the same tile is sent again, so a slow sender can't hold more than the syncer has allowed.
+        """Provide a buffer to receive a tile into. `stop` is called if the upload is dropped
+        meanwhile, or the same tile is sent again, so a slow sender can't hold more than the syncer
+        has allowed.
         """
         held = self._state_of(upload)
         with self._lock:
@@ -158,7 +169,9 @@ class Merger:
                     del held.stop_receiving[tile]
 
     def keep(self, upload: UploadId, number: int, raw: Tensor, is_protected: bool) -> None:
-        """Keep a tile that has arrived. Raises ValueError if it is malformed."""
+        """Store a tile that has arrived. Raises ValueError if it is malformed. `is_protected` means
+        that TLS or a digest has already ruled out damage in transit.
+        """
         held, tile = self._state_of(upload), self._tiles[upload.fragment][number]
         file = TileFile.read(raw, tile)
         uplink_allowed = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
@@ -182,7 +195,9 @@ class Merger:
                 held.digests[number] = digest
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """See `MergerCalls`."""
+        """Compare the tiles that have arrived with the `digests` in the upload's commit. In a
+        bucket, first read the tiles from `files`.
+        """
         held, mine = self._state_of(upload), self._own_tiles[upload.fragment]
 
         def missing() -> list[Tile]:
@@ -225,7 +240,7 @@ class Merger:
                     del held.digests[number], held.tiles[number]
 
     def drop(self, upload: int) -> None:
-        """See `MergerCalls`."""
+        """Free an upload's memory, and abort its transfers."""
         with self._lock:
             self._dropped[upload] = None
             if len(self._dropped) > DROPPED_KEPT:
@@ -236,6 +251,7 @@ class Merger:
             stop()
 
     def _state_of(self, upload: UploadId) -> _UploadState:
+        """The state of an upload, created on first use. A dropped upload gets a throwaway state."""
         with self._lock:
             if upload.number in self._uploads:
                 return self._uploads[upload.number]
@@ -247,7 +263,7 @@ class Merger:
     # ------------------------------------------------------------ merges
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
-        """See `MergerCalls`."""
+        """Compute the norms and inner products of complete uploads, for `trust.judge`."""
         held = [self._uploads[number].tiles for number in uploads]
         tiles = [tile.number for tile in self._own_tiles[fragment] if not tile.is_buffer]
 
@@ -259,7 +275,7 @@ class Merger:
         return Measures(squares, _parallel_map(self._threads, compare, tiles), peaks)
 
     def merge(self, order: MergeOrder) -> Saved:
-        """See `MergerCalls`."""
+        """Merge this merger's tiles of a fragment, and write the increment to the store."""
         writer = TileWriter(self.blobs, order.name)
         self._recent_increments.append(writer.increments)
         groups = [
@@ -273,6 +289,7 @@ class Merger:
             return writer.finish(self.number)
 
     def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
+        """Merge one group of tiles, take the outer optimizer's step, and write the increments."""
         fragment, chain, settings = order.fragment, order.chain, order.settings
         held = [(term, self._uploads[term.upload].tiles) for term in order.terms]
         if tiles[0].is_buffer:
@@ -299,7 +316,9 @@ class Merger:
     def _multiply(
         self, product: Callable[[Tensor], Tensor], parts: Sequence[Tensor]
     ) -> list[Tensor]:
-        """Let all cores work on a large matrix."""
+        """Apply `product` to the parts of a large matrix in parallel, so that all cores work on
+        it.
+        """
 
         def on_one_core(part: Tensor) -> Tensor:
             torch.get_num_threads()  # only this gives a new thread's BLAS the process's limit
@@ -308,7 +327,7 @@ class Merger:
         return _parallel_map(self._products, on_one_core, parts)
 
     def _rebuild_momentum(self, order: MergeOrder, tile: Tile) -> Tensor | float:
-        """An estimate of a tile's outer momentum, from its last increments."""
+        """Estimate a tile's outer momentum from its last increments, such as after a restart."""
         reader, increments = self._reader(order.fragment), []
         for stored in order.chain.increments[-KEPT_INCREMENTS:]:
             outer = order.settings.outer.at(stored.version)
@@ -321,7 +340,7 @@ class Merger:
     # ------------------------------------------------------------ values
 
     def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
-        """See `MergerCalls`."""
+        """Add up the chain's full copy and increments, and write the result as a new full copy."""
         reader, writer = self._reader(fragment), TileWriter(self.blobs, name)
 
         def fold_tile(tile: Tile) -> None:
@@ -332,12 +351,16 @@ class Merger:
             return writer.finish(self.number)
 
     def file(self, name: str) -> Body | None:
-        """One of the run's files, for a reader. Raises StoreError."""
+        """Read one of the run's files for a download; None if it doesn't exist. Raises
+        StoreError.
+        """
         kept = next((files[name] for files in list(self._recent_increments) if name in files), None)
         return self.blobs.get(name) if kept is None else kept.body
 
     def folded(self, order: SendFolded) -> TileFile:
-        """A tile's values, for a reader that would otherwise have to download many increments."""
+        """Compute a tile's values, for a reader that would otherwise have to download many
+        increments.
+        """
         full, *increments = order.files
         chain = Chain(full, tuple(increments))
         tile = self._tiles[order.fragment][order.tile]
@@ -352,7 +375,7 @@ class Merger:
 
 
 def _parallel_map(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:
-    """Do the work for all items side by side. Even after an error, none is still under way."""
+    """Map `work` over the items on a thread pool. Even after an error, no work is left running."""
     if len(items) < 2:
         return [work(item) for item in items]
     futures = [pool.submit(work, item) for item in items]
@@ -364,6 +387,7 @@ def _parallel_map(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Seque
 
 @contextmanager
 def _as_merger_failed() -> Iterator[None]:
+    """Turn errors of a merge or of the store into MergerFailed, which can be sent to the syncer."""
     try:
         yield
     except MergeError as error:

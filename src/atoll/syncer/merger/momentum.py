@@ -1,11 +1,14 @@
-"""A merger's only state: for each parameter, one bf16 number that is the outer momentum, with error
-feedback (`kernels.Rates`).
+"""Stores the outer optimizer's momentum, which is a merger's only state.
 
-It is a cache. Each tile's state is labelled with the increment that it belongs to, and is only used
-if the log has that increment. Otherwise the merger rebuilds it. This one rule covers a restart, a
-rollback, a merge that failed halfway, and one that was never committed.
+It is one bf16 number per parameter, and includes the error feedback (`kernels.Rates`). It is kept
+per *tile*, a chunk of a fragment.
 
-Tiles stay in memory until that is used up, and the rest go to a file that has no name.
+It is a cache. Each tile's state is labelled with the increment (the result of a merge) that it
+belongs to, and is only used if the log has that increment. Otherwise the merger rebuilds it. This
+one rule covers a restart, a rollback, a merge that failed halfway, and one that was never
+committed.
+
+Tiles stay in memory until `memory_bytes` is used up. The remaining tiles go to a temporary file.
 """
 
 from __future__ import annotations
@@ -45,7 +48,9 @@ class OuterMomentum:
         self._lock, self._local = threading.Lock(), threading.local()
 
     def take(self, fragment: int, tile: Tile, label: str) -> tuple[Tensor, bool]:
-        """A tile's state, and whether it is valid for this label. Change it, then call `keep`."""
+        """Return a tile's momentum, and whether it is valid for this label. Update it in place, and
+        then call `keep` from the same thread.
+        """
         key = (fragment, tile.number)
         is_valid = self._labels.pop(key, None) == label
         with self._lock:
@@ -63,7 +68,7 @@ class OuterMomentum:
         return torch.frombuffer(buffer, dtype=torch.bfloat16)[: tile.size], is_valid
 
     def keep(self, fragment: int, tile: Tile, label: str) -> None:
-        """Keep the state that this thread has taken, under a new label."""
+        """Save the momentum that this thread got from `take`, under a new label."""
         key = (fragment, tile.number)
         location = self._locations[key]
         if not isinstance(location, Tensor):
@@ -82,6 +87,7 @@ class OuterMomentum:
             self._file.close()
 
     def _allocate(self, tile: Tile) -> Tensor | int:
+        """Allocate memory for a tile's momentum or, if none is left, an offset in the file."""
         if 2 * tile.size <= self._free_bytes:
             self._free_bytes -= 2 * tile.size
             return torch.frombuffer(mapped(2 * tile.size), dtype=torch.bfloat16)
@@ -90,19 +96,21 @@ class OuterMomentum:
         return offset
 
     def _buffer(self, tile: Tile) -> memoryview:
-        """This thread's memory for a tile from the file."""
+        """This thread's buffer for a tile that is stored in the file."""
         if len(getattr(self._local, "pages", b"")) < _pages_bytes(tile):
             self._local.pages = mapped(_pages_bytes(tile))
         return memoryview(self._local.pages)[: _pages_bytes(tile)]
 
     def _descriptor(self) -> int:
+        """The temporary file's descriptor. The file is created on first use."""
         with self._lock:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0, dir=self._folder)  # noqa: SIM115
                 if sys.platform == "linux":
                     import fcntl
 
-                    # The page cache would double the cost of a merge, and never have the tile.
+                    # Bypass the page cache. It would double the cost of a merge, and a tile would
+                    # be evicted before it is read again.
                     with suppress(OSError):
                         fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_DIRECT)
             return self._file.fileno()

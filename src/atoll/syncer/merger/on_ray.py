@@ -1,8 +1,9 @@
-"""Mergers as Ray actors, one on each machine of a cluster.
+"""Runs mergers as Ray actors, one on each machine of a cluster, if `[service] ray` is set.
 
-Ray only starts them and carries their calls. Tiles travel through the run's bucket, because Ray's
-object store costs four times as much per byte as a TLS socket. Actors aren't restarted: if one is
-lost, the syncer starts again with the machines that are there by then. They end with the syncer.
+Ray only starts the mergers and carries their calls. Tensors travel through the run's bucket,
+because Ray's object store costs four times as much per byte as a TLS socket. Actors aren't
+restarted: if one is lost, the syncer restarts its service with the machines that are available by
+then. The actors end with the syncer.
 """
 
 from __future__ import annotations
@@ -30,20 +31,21 @@ from atoll.syncer.merger.process import MAX_CALLS
 
 CONNECT_S = 10.0
 BUCKET_KEYS = ("AWS_", "GOOGLE_", "AZURE_")
-"""The syncer passes on the environment variables that start like this."""
+"""The prefixes of the environment variables with bucket credentials, which the actors inherit."""
 
 log = logging.getLogger("atoll.syncer")
 
 
 class _Actor:
-    """Runs in Ray's worker process."""
+    """Wraps a `Merger` in Ray's worker process, and returns failures as values."""
 
     def __init__(self, setup: MergerSetup, last_entry: str, keys: dict[str, str]) -> None:
         from atoll.syncer.merger.merger import Merger
 
-        os.environ.update(keys | dict(os.environ))  # the machine's own come first
+        os.environ.update(keys | dict(os.environ))  # the machine's own variables take precedence
         blobs, self._store = store_at(setup.store), setup.store
-        # Ask by name first, because a network disk may give an old listing.
+        # Check that this machine sees the run's log. Read the entry by name first, because a
+        # network disk may return an outdated listing.
         self._sees_run = bool(blobs.get(last_entry) or own_names(blobs, LOG, last_entry))
         state_bytes = int(machine.STATE_SHARE * machine.memory_bytes())
         self._merger = Merger(replace(setup, state_bytes=state_bytes), blobs)
@@ -59,13 +61,13 @@ class _Actor:
 
 
 class MergerActor:
-    """See `MergerHandle`."""
+    """A `MergerHandle` for a merger that runs as a Ray actor."""
 
     def __init__(self, actor: Any, name: str) -> None:
         self._actor, self._name = actor, name
 
     def call(self, method: str, *args: Any) -> Future[Any]:
-        """See `MergerHandle`."""
+        """Start one of `MergerCalls` in the actor."""
         result = Future[Any]()
         started = self._actor.call.remote(method, *args).future()
         started.add_done_callback(partial(self._finished, result))
@@ -86,18 +88,18 @@ class MergerActor:
             result.set_result(answer)
 
     def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
-        """Learners don't connect to actors."""
+        """Close the connection: actors exchange tiles through the bucket, not with learners."""
         connection.close()
 
     def close(self) -> None:
-        """See `MergerHandle`."""
+        """Kill the actor."""
         import ray
 
         ray.kill(self._actor)
 
 
 def connect(address: str) -> None:
-    """Connect this process to a cluster. Raises ValueError, with the fix."""
+    """Connect this process to a Ray cluster. Raises ValueError with advice if that fails."""
     try:
         import ray
     except ImportError as error:
@@ -114,8 +116,9 @@ def connect(address: str) -> None:
             f"can't reach the Ray cluster at {address!r} ({error}): start it with `ray start "
             "--head`, or correct [service] ray"
         ) from error
-    with suppress(ValueError):  # only the main thread can set a handler, and so can lose it
-        signal.signal(signal.SIGTERM, on_sigterm)  # Ray's own would exit without a last snapshot
+    with suppress(ValueError):  # signal handlers can only be changed on the main thread
+        # Ray's handler would exit without a last snapshot.
+        signal.signal(signal.SIGTERM, on_sigterm)
     if not _machines():
         raise ValueError(f"the Ray cluster at {address!r} has no CPUs: add a machine to it")
 
@@ -142,7 +145,8 @@ def start_actors(setup: MergerSetup, blobs: Blobs) -> list[MergerActor]:
     nodes = _machines()
     if not nodes:
         raise MergerLost("the Ray cluster has no machine with CPUs left")
-    # It reserves no CPUs, so that it can't be left waiting. Don't run other work on these machines.
+    # The actor reserves no CPUs, so that Ray never leaves it queued. Don't run other work on these
+    # machines.
     kind = ray.remote(num_cpus=0, max_concurrency=MAX_CALLS)(_Actor)
     keys = {name: value for name, value in os.environ.items() if name.startswith(BUCKET_KEYS)}
     actors, last_entry = [], own_names(blobs, LOG)[-1]

@@ -1,4 +1,9 @@
-"""What the syncer and its mergers say to each other. These are plain values, and never tensors."""
+"""The interfaces and messages between the syncer and its mergers.
+
+The syncer calls a merger through `MergerCalls`. A merger calls the syncer through `GateCalls`, to
+ask whether it may serve a learner's request for a *tile* (a chunk of a fragment). Mergers may run
+in other processes, so all messages are plain serializable values, and never tensors.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from atoll.common.store.log.chain import Chain, Saved, Stored
 from atoll.tensors.settings import Codec, MergeSettings
 
 STORE, FULL, NOT_FINITE = "disk", "disk_full", "not_finite"
+"""The codes of a `Failure`: the store failed, the disk is full, or the result isn't finite."""
 
 
 class MergerSetup(Struct, frozen=True):
@@ -26,30 +32,34 @@ class MergerSetup(Struct, frozen=True):
     scratch: str
     """A local folder for state that doesn't fit into memory. Empty: the temporary folder."""
     state_bytes: int
-    """How much state may be in memory."""
+    """How much outer momentum the merger may keep in memory. The rest goes to `scratch`."""
     num_threads: int
     tls: tuple[str, str] | None = None
     """The files of the certificate and the key."""
 
 
 class UploadId(Struct, frozen=True):
-    """A pseudo-gradient, or version 0 of a fragment. The syncer never uses a number twice."""
+    """Identifies the upload of one fragment of a pseudo-gradient, or of version 0 (the initial
+    weights). The syncer never uses a number twice.
+    """
 
     number: int
     fragment: int
     into: str = ""
-    """For version 0: its name in the store. Its tiles go there at once, and not into memory."""
+    """For version 0: its name in the store, where its tiles are written as they arrive. Empty for a
+    pseudo-gradient, which stays in memory.
+    """
 
 
 class Checked(Struct, frozen=True):
-    """What a merger has of an upload."""
+    """The result of checking an upload, such as which tiles are still missing."""
 
     missing: tuple[int, ...] = ()
     is_finite: bool = True
     saved: Saved = Saved()
-    """For a complete version 0."""
+    """For a complete version 0: the files that were written."""
     codecs: frozenset[Codec] = frozenset()
-    """For a complete pseudo-gradient: those of its tiles, apart from buffers."""
+    """For a complete pseudo-gradient: the codecs of its tiles, apart from the tiles of buffers."""
 
 
 class Measures(Struct, frozen=True):
@@ -60,11 +70,11 @@ class Measures(Struct, frozen=True):
     squares: list[list[float]]
     products: list[list[list[float]]]
     peaks: list[list[float]]
-    """Empty if only a sample was measured."""
+    """Each upload's largest absolute value. Empty if only a subset of the values was measured."""
 
 
 class UploadTerm(Struct, frozen=True):
-    """An upload, with the coefficients from `trust.Verdict`."""
+    """An upload to merge, with its coefficients for parameters and buffers (`trust.Verdict`)."""
 
     upload: int
     parameters: float
@@ -83,24 +93,28 @@ class MergeOrder(Struct, frozen=True):
 
 
 class Failure(Struct, frozen=True):
-    """Why an order wasn't carried out. `code` is `STORE`, `FULL` or `NOT_FINITE`."""
+    """Why a merger's call failed. `code` is `STORE`, `FULL` or `NOT_FINITE`."""
 
     code: str
     sentence: str
 
 
 class MergerCalls(Protocol):
-    """A merger, wherever it runs. Several calls may be under way at once."""
+    """The calls that the syncer makes to a merger. Several may be in progress at once."""
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """Compare what has arrived with a commit. In a bucket, first read it from these `files`."""
+        """Compare the tiles that have arrived with the `digests` in the upload's commit. In a
+        bucket, first read the tiles from `files`.
+        """
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
-        """Measure complete uploads. For `sample`, see `merge.products`."""
+        """Compute the norms and inner products of complete uploads. `sample` selects a subset of
+        the values for the products (see `merge.products`).
+        """
 
     def merge(self, order: MergeOrder) -> Saved:
-        """Merge, and write the increment durably. If the syncer doesn't commit it, the next order's
-        chain shows that.
+        """Merge, and write the increment durably. The syncer may never commit it to the log; the
+        merger can tell from the next order's chain.
         """
 
     def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
@@ -114,7 +128,7 @@ class MergerCalls(Protocol):
 
 
 class MergerHandle(Protocol):
-    """The syncer's end of one merger."""
+    """The syncer's handle on one merger, wherever that runs."""
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Start one of `MergerCalls`. The future may raise MergerFailed or MergerLost."""
@@ -140,7 +154,7 @@ class TileRequest(Struct, frozen=True):
 
 
 class Denied(Struct, frozen=True, tag=True):
-    """Answer with this refusal."""
+    """Tells a merger to refuse the request with this error."""
 
     status: int
     code: str
@@ -149,7 +163,9 @@ class Denied(Struct, frozen=True, tag=True):
 
 
 class Receive(Struct, frozen=True, tag=True):
-    """Receive a tile. Without an `upload` it is no longer needed, so read it and say yes."""
+    """Tells a merger to receive a tile. If `upload` is None, the tile is no longer needed: the
+    merger discards it, and reports success.
+    """
 
     upload: UploadId | None
     tile: int
@@ -157,13 +173,13 @@ class Receive(Struct, frozen=True, tag=True):
 
 
 class SendFile(Struct, frozen=True, tag=True):
-    """Send a file of the store as it is."""
+    """Tells a merger to send a file from the store unchanged."""
 
     name: str
 
 
 class SendFolded(Struct, frozen=True, tag=True):
-    """Add up a tile's files, and send the values."""
+    """Tells a merger to add up a tile's full copy and increments (`files`), and send the result."""
 
     fragment: int
     tile: int
@@ -172,21 +188,26 @@ class SendFolded(Struct, frozen=True, tag=True):
 
 
 class Permit(Struct, frozen=True):
-    """The syncer's decision about a request. A `guest` may have `max_connections` in each lane."""
+    """The syncer's decision about a request."""
 
     action: Denied | Receive | SendFile | SendFolded
     has_pass: bool = False
+    """Whether the request had a valid pass, the access credential in an invite."""
     guest: str = ""
+    """The name on the invite if the client is a guest (an untrusted learner); otherwise empty."""
     max_connections: int = 0
+    """How many connections that guest may have in each lane."""
 
 
 class GateCalls(Protocol):
-    """The syncer, as a merger's server sees it. It decides about every request, so its passes and
-    limits hold for all mergers together. These calls never block.
+    """The calls that a merger's server makes to the syncer. The syncer decides about every request,
+    so access checks and limits apply to all mergers together. These calls never block.
     """
 
     def admit(self, request: TileRequest) -> Future[Permit]:
         """Decide about a request. A guest may have to wait for the answer."""
 
     def done(self, learner: str, upload: int, received: int, sent: int) -> None:
-        """A permitted request is over. `upload` is 0 unless it was to `Receive`."""
+        """Report that a permitted request has ended, and its traffic in bytes. `upload` is the
+        upload's number if a tile was being received for one, and otherwise 0.
+        """

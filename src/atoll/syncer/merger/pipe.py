@@ -1,7 +1,8 @@
-"""Calls between the syncer and a merger's process, in both directions over one socket.
+"""Remote procedure calls between the syncer and a merger's process, both ways over one socket.
 
-A message names a method of a protocol in `orders.py`, and is decoded by that method's types. So
-nothing executable travels, as it would with pickle.
+A message names a method of a protocol in `orders.py`, and is decoded with that method's type hints.
+So unlike with pickle, a message can't contain code. On the socket, each message is a 4-byte length
+followed by MessagePack.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ def _decoders(protocol: type, method: str) -> _Decoders:
 
 
 class Pipe:
-    """One end. It serves the protocol `ours` through `start`, and calls `theirs`."""
+    """One end of the socket. Incoming calls to the protocol `ours` are passed to `start`. Outgoing
+    calls go to the protocol `theirs`. `on_lost` is called when the other end is gone.
+    """
 
     def __init__(
         self, sock: socket.socket, ours: type, start: StartCall, theirs: type, on_lost: OnCrash
@@ -64,7 +67,9 @@ class Pipe:
         self._lost: Exception | None = None
         self._lock = threading.Lock()
         self._unsent: queue.SimpleQueue[object] = queue.SimpleQueue()
-        """Sent by a thread, so that a frozen process can't block a caller."""
+        """The outgoing messages. A thread sends them, so that a frozen process can't block a
+        caller.
+        """
         for protocol in (ours, theirs):  # msgspec may crash if threads race to first use a class
             for method in vars(protocol):
                 if not method.startswith("_"):
@@ -112,7 +117,7 @@ class Pipe:
         self._end(MergerLost("a merger's process has ended"))
 
     def _end(self, lost: Exception) -> None:
-        """Fail all calls, now and later."""
+        """Fail all pending and future calls with this error."""
         self._unsent.put(None)
         with self._lock:
             self._lost = lost
@@ -122,6 +127,7 @@ class Pipe:
             future.set_exception(lost)
 
     def _handle(self, message: _Message) -> None:
+        """Start an incoming call, or complete the future of a call that was answered."""
         if message.method:
             arguments = _decoders(self._ours, message.method).arguments.decode(message.body)
             started = self._start(message.method, arguments)
@@ -136,6 +142,7 @@ class Pipe:
             future.set_result(_decoders(self._theirs, method).result.decode(message.body))
 
     def _answer(self, number: int, done: Future[Any]) -> None:
+        """Send back the result of an incoming call."""
         error = MergerLost("the syncer is stopping") if done.cancelled() else done.exception()
         if error is None:
             self._unsent.put(_Message(number, "", _raw(done.result())))
@@ -146,7 +153,9 @@ class Pipe:
 
 
 def read_first(sock: socket.socket) -> bytes:
-    """The encoded value that the other end has opened with. Empty if that end is gone."""
+    """Read the encoded value that the other end passed to `Pipe.open`. Empty if that end is
+    gone.
+    """
     size = int.from_bytes(sock.recv(4, socket.MSG_WAITALL), "big")
     body = sock.recv(size, socket.MSG_WAITALL) if size else b""
     return body if len(body) == size else b""

@@ -1,9 +1,12 @@
-"""The syncer's side of its mergers: starts them, calls all of them, and adds up their answers.
+"""The syncer's side of its mergers: starts them, calls all of them, and combines their answers.
 
-Where they run follows from the work of a round: the model's size times the number of learners. With
-little work, one merger runs inside the syncer's process. Otherwise each lane (`Layout.num_lanes`)
-gets a process, as far as there are cores: threads alone would wait for each other, since Python's
-TLS reads 16 kB at a time. With `[service] ray`, there is one merger on each machine of a cluster.
+Where the mergers run depends on the work of a round: the model's size times the number of learners.
+
+* With little work, one merger runs inside the syncer's process.
+* Otherwise each *lane* (a share of the tiles, see `Layout.num_lanes`) gets a process, as far as
+  there are cores. Threads alone would wait for each other, since Python's TLS reads 16 kB at a
+  time.
+* With `[service] ray`, there is one merger on each machine of a cluster.
 
 This module doesn't import torch. Its methods block, except for `drop` and `hand_over`.
 """
@@ -46,7 +49,7 @@ OWN_PROCESS_TILES = 32
 """Mergers get their own processes if a round brings this many tiles' worth of values. That is about
 a second of work, and rounds are rarely shorter than two."""
 MIN_THREADS = 3
-"""A merger has at least this many, because they also wait for the disk."""
+"""The smallest number of threads per merger, even on one core: they also wait for the disk."""
 PING_S = 1.0
 START_S = 300.0
 """How long a merger may take to answer its first ping. Importing torch can take a minute."""
@@ -119,14 +122,16 @@ class MergerPool:
     def warnings(self) -> list[str]:
         """Why mergers are slower than they could be. This doesn't block."""
         answers = set(self._ping_answers.copy().values())
-        if isinstance(self.mergers[0], _InProcessMerger):  # nobody pings that one
+        if isinstance(self.mergers[0], _InProcessMerger):  # an in-process merger isn't pinged
             answers = {self.mergers[0].merger.ping()}
         return sorted(answer for answer in answers if answer)
 
     def close(self) -> None:
-        """Stop the mergers, and wait until they have ended: new ones may need their memory."""
+        """Stop the mergers, and wait until they have ended: their successors may need the
+        memory.
+        """
         self._stop()
-        self._closed.wait()  # the thread that noticed a lost merger may still be at it
+        self._closed.wait()  # the thread that noticed a lost merger may still be stopping them
 
     def _stop(self) -> None:
         if self._closing.is_set():
@@ -143,12 +148,12 @@ class MergerPool:
         self.mergers[lane % len(self.mergers)].hand_over(connection, number, lane)
 
     def drop(self, upload: int) -> None:
-        """See `MergerCalls`."""
+        """Tell all mergers to free an upload's memory. This doesn't wait for them."""
         for merger in self.mergers:
             merger.call("drop", upload)
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """See `MergerCalls`."""
+        """Check an upload in all mergers, and combine the results. See `MergerCalls`."""
         found: list[Checked] = self._call("check", upload, digests, files)
         missing = tuple(sorted(tile for checked in found for tile in checked.missing))
         saved = sum((checked.saved for checked in found), Saved())
@@ -158,7 +163,9 @@ class MergerPool:
     def measure(
         self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
     ) -> Sums:
-        """See `MergerCalls`. `lr` is the outer learning rate."""
+        """Measure uploads in all mergers, and add up the results for `trust.judge`. `lr` is the
+        outer learning rate. For `sample`, see `MergerCalls`.
+        """
         found: list[Measures] = self._call("measure", fragment, uploads, sample)
         zeros = [0.0] * len(uploads)  # a fragment may have only buffers
         squares = [row for measures in found for row in measures.squares] or [zeros]
@@ -175,11 +182,13 @@ class MergerPool:
         )
 
     def merge(self, order: MergeOrder) -> Stored:
-        """See `MergerCalls`."""
+        """Have all mergers merge their tiles, and return the new increment's files."""
         return self._write(order.name, order.chain, "merge", order)
 
     def fold(self, fragment: int, chain: Chain, name: str) -> Stored:
-        """See `MergerCalls`."""
+        """Have all mergers write a full copy of the chain's newest version, and return its
+        files.
+        """
         return self._write(name, chain, "fold", fragment, chain, name)
 
     def discard(self, name: str) -> None:
@@ -189,6 +198,7 @@ class MergerPool:
             delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
 
     def _write(self, name: str, chain: Chain, method: str, *args: object) -> Stored:
+        """Call a method that writes the files called `name`. If it fails, delete what it wrote."""
         try:
             saved: Saved = sum(self._call(method, *args), Saved())
         except MergerFailed:
@@ -197,13 +207,13 @@ class MergerPool:
         return saved.stored(name, len(self.mergers), chain.newest)
 
     def _call(self, method: str, *args: object) -> list[Any]:
-        """Call all mergers. Even after a failure, none of them is still at work."""
+        """Call a method on all mergers, and wait for all of them, even if one fails."""
         futures = [merger.call(method, *args) for merger in self.mergers]
         wait(futures)
         return [future.result() for future in futures]
 
     def _watch(self) -> None:
-        """Ping the mergers until one is lost. That raises, and so ends up in `_lost`."""
+        """Ping the mergers until one is lost. The exception then reaches `_lost`."""
         while not self._closing.wait(PING_S):
             pings = [merger.call("ping") for merger in self.mergers]
             for number, ping in enumerate(pings):
@@ -220,7 +230,7 @@ class MergerPool:
         self._ping_answers[number] = ping.result()
 
     def _lost(self, error: Exception) -> None:
-        """End the other mergers too, so that nobody waits for them."""
+        """Report a lost merger, and stop the other mergers so that no call waits for them."""
         if not self._closing.is_set():
             self._options.on_lost(error)
             self._stop()
@@ -241,7 +251,7 @@ def _sum(values: Sequence[float]) -> float:
 
 
 class _InProcessMerger:
-    """See `MergerHandle`. A merger in this process, whose calls run in the caller's thread."""
+    """A `MergerHandle` for a merger in the syncer's process. Calls run in the caller's thread."""
 
     def __init__(self, setup: MergerSetup, options: PoolOptions) -> None:
         import_merger()

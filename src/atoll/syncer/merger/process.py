@@ -1,9 +1,10 @@
-"""A merger as a process of its own: `MergerProcess` is the syncer's end, and `main` the other.
+"""Runs a merger in a child process. `MergerProcess` is the syncer's handle; `main` runs in the
+child.
 
-The process gets two sockets. One carries calls (`pipe.py`). Through the other, the syncer hands
-over learners' connections before TLS has begun. So the run needs only one port, and no byte of a
-tile passes through the syncer. The process exits as soon as the syncer's end is closed, even if the
-syncer was killed.
+The child gets two sockets. One carries calls (`pipe.py`). Through the other, the syncer hands over
+the file descriptors of learners' connections before TLS has begun. So the run needs only one port,
+and no tensor data passes through the syncer. The child exits as soon as the syncer's end is closed,
+even if the syncer was killed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from atoll.syncer.merger.pipe import Pipe, read_first
 from atoll.threads import OnCrash, thread_pool
 
 HANDED = struct.Struct("<QI")
-"""What comes with a connection: its number, and its lane."""
+"""The message that accompanies a handed-over connection: its number, and its lane."""
 MAX_CALLS = 64
 KEEP_MEMORY = {
     "MALLOC_ARENA_MAX": "1",
@@ -43,7 +44,9 @@ log = logging.getLogger("atoll.syncer")
 
 
 class MergerProcess:
-    """See `MergerHandle`. Calls and connections wait in the sockets until the process is ready."""
+    """A `MergerHandle` for a child process. Calls and connections wait in the sockets until the
+    process is ready.
+    """
 
     def __init__(self, setup: MergerSetup, gate: GateCalls, on_lost: OnCrash) -> None:
         calls, their_calls = socket.socketpair()
@@ -69,22 +72,25 @@ class MergerProcess:
         self._pipe.open(first=setup)
 
     def call(self, method: str, *args: Any) -> Future[Any]:
-        """See `MergerHandle`."""
+        """Start one of `MergerCalls` in the process."""
         return self._pipe.call(method, *args)
 
     def hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
-        """See `MergerHandle`. If the merger is far behind, the client has to connect again."""
+        """Pass a connection to the process. If the process is far behind, the connection is closed,
+        and the client has to reconnect.
+        """
         with connection, suppress(OSError):
             socket.send_fds(self._connections, [HANDED.pack(number, lane)], [connection.fileno()])
 
     def close(self) -> None:
-        """See `MergerHandle`. It has nothing to save."""
+        """Kill the process. That is safe, because a merger has nothing to save."""
         self.process.kill()
         self.process.wait()
         self._pipe.close()
         self._connections.close()
 
     def _lost(self, error: Exception) -> None:
+        """Report that the process is gone, and how it ended."""
         if isinstance(error, MergerLost):
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(5.0)
@@ -96,7 +102,7 @@ class MergerProcess:
 
 
 class _RemoteGate:
-    """See `GateCalls`."""
+    """Implements `GateCalls` in the child, by forwarding the calls to the syncer."""
 
     def __init__(self, pipe: Pipe) -> None:
         self._pipe = pipe
@@ -109,11 +115,11 @@ class _RemoteGate:
 
 
 def import_merger() -> None:
-    """Import torch and the rest, and hide them from the garbage collector. Otherwise it slows the
-    import down, and each full collection stops all threads while it visits torch's objects.
+    """Import torch and the merger's modules, and hide their objects from the garbage collector.
+    Otherwise it slows the import down, and each full collection stops all threads to visit them.
     """
     if "torch" in sys.modules:
-        return  # this process isn't only ours
+        return  # other code shares this process, so leave its collector alone
     gc.disable()
     importlib.import_module("atoll.syncer.merger.server")
     gc.freeze()

@@ -1,8 +1,11 @@
-"""Serves tiles over HTTP, on connections that the syncer has accepted and handed over.
+"""A merger's HTTP server, through which learners upload and download tiles (chunks of a fragment).
 
-Each connection has a thread with a blocking socket, which costs a third of what an event loop does
-per byte. The server decides nothing: it reads a request's head, and asks the syncer (`GateCalls`).
-Until a connection has shown a pass, it gets `HEAD_S` in all, and `HEAD_BYTES` of memory.
+It doesn't listen on a port: the syncer accepts connections and hands them over. Each connection has
+a thread with a blocking socket, which costs a third of what an event loop does per byte.
+
+The server decides nothing: it reads a request's head, and asks the syncer (`GateCalls`). Until a
+connection has shown a *pass*, the access credential in an invite, it gets `HEAD_S` seconds in all,
+and `HEAD_BYTES` of memory.
 """
 
 from __future__ import annotations
@@ -41,10 +44,12 @@ from atoll.threads import OnCrash, new_thread
 
 HEAD_S = 10.0
 STALL_S = 30.0
-"""A connection on which nothing moves for this long is closed. Clients open another."""
+"""A connection without traffic for this long is closed. Clients reconnect when they need to."""
 PROGRESS_S = 10.0
-"""How often a sender hears that its tile is still arriving. A tunnel or proxy may swallow a whole
-tile at once and pass it on slowly, and the sender would then give up waiting for the answer."""
+"""How often to send `100 Continue` while a tile is still arriving. A tunnel or proxy may buffer a
+whole tile at once and forward it slowly, and the sender would then time out waiting for the
+response.
+"""
 HEAD_BYTES = 4096
 FIRST_SLICE_BYTES, SLICE_BYTES = 1 << 14, 1 << 18
 """How much to send in one call, which has to finish within `STALL_S`. Quick readers get more."""
@@ -58,7 +63,9 @@ log = logging.getLogger("atoll.syncer")
 
 
 class _Group(NamedTuple):
-    """Connections that share a limit: those of a guest in one lane."""
+    """Connections that share a limit: the connections of one guest (untrusted learner) in one
+    lane.
+    """
 
     guest: str
     lane: int
@@ -70,6 +77,8 @@ STRANGERS = _Group("", 0)
 
 @dataclass(eq=False)
 class _Client:
+    """One connection, with blocking methods to read requests and write responses."""
+
     sock: socket.socket
     number: int
     lane: int
@@ -77,10 +86,12 @@ class _Client:
     """The deadline for the next request's head."""
     unread: bytes = b""
     group: _Group | None = None
-    """None for a trusted learner, whose connections have no limit."""
+    """The group whose limit applies. None for a trusted learner, whose connections have no
+    limit.
+    """
     received: int = 0
     sent: int = 0
-    """The bytes of this request's bodies. A transfer that breaks off costs money too."""
+    """The body bytes of the current request and response. Aborted transfers cost money too."""
     progress_at_s: float = 0.0
     """When to tell the sender that its tile is still arriving (`PROGRESS_S`)."""
 
@@ -90,6 +101,7 @@ class _Client:
             socket.socket.shutdown(self.sock, socket.SHUT_RDWR)  # TLS state stays with its thread
 
     def read_into(self, view: memoryview) -> None:
+        """Fill `view` from the request's body."""
         filled = min(len(self.unread), len(view))
         view[:filled], self.unread = self.unread[:filled], self.unread[filled:]
         self.sock.settimeout(STALL_S)
@@ -121,6 +133,7 @@ class _Client:
         return event
 
     def answer(self, status: int, body: Body = b"", headers: str = "") -> None:
+        """Send a response, in slices that adapt to the reader's speed."""
         line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
         head = f"{line}Content-Length: {len(body)}\r\n{headers}\r\n".encode()
         self.sock.settimeout(STALL_S)
@@ -270,6 +283,9 @@ class TileServer:
                 return
 
     def _receive(self, client: _Client, order: Receive) -> Denied | None:
+        """Receive a tile, or discard it if it isn't needed. Returns a refusal, or None on
+        success.
+        """
         if order.upload is None or self._merger.has(order.upload, order.tile):
             sink = memoryview(bytearray(1 << 16))
             for start in range(0, order.num_bytes, len(sink)):
@@ -286,6 +302,7 @@ class TileServer:
         return None
 
     def _send(self, client: _Client, order: SendFile | SendFolded, permit: Permit) -> Denied | None:
+        """Send a file or a computed tile. Returns a refusal, or None on success."""
         if permit.guest and not self._downloads[permit.guest].acquire(timeout=HEAD_S):
             return Denied(503, "busy", "too many downloads with this invite: try again", retry_s=1)
         try:
@@ -297,7 +314,8 @@ class TileServer:
                 return Denied(410, "gone", "the store has no such file")
             client.answer(200, body, "Content-Type: application/octet-stream\r\n")
             return None
-        except DiskFailed as error:  # such as a bad sector, so let the reader try its spare
+        # Such as a bad sector: the reader can restore it from the parity file.
+        except DiskFailed as error:
             log.warning("%s", error)
             return Denied(410, "gone", "the store can't read this file")
         except (StoreError, MergerFailed) as error:
