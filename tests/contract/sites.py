@@ -119,7 +119,7 @@ class Loader:
             num_ahead = machine.num_prefetched + MARGIN_STEPS * assignment.accumulation
             margin = num_ahead * size * (case.M + len(run.added_at))
             self.seat = StreamSeat(run, case.M, run.stream_row, margin)
-            samples = self.seat.rows_of(range(10**12))
+            samples = self.seat.samples_of(range(10**12))
             self._batches = iter(lambda: list(islice(samples, size)), [])
 
     def _dealt(self, first: int) -> Iterator[Any]:
@@ -152,7 +152,7 @@ class Loader:
 
     @property
     def received(self) -> Received:
-        row = self.seat.row if self.seat else 0
+        row = self.seat.position if self.seat else 0
         return self.inputs.received._replace(stream_row=row, sliced=self.slicer.progress)
 
 

@@ -81,7 +81,7 @@ class JaxLearner:
         self.batches, self.scaled = learner.batches, learner.scaled
         self._copies = copies
         self._params: Params = None
-        self._touched: tuple[str, ...] = ()
+        self._refreshed: tuple[str, ...] = ()
         self._loss: float | None = None
 
         def select(params: Params, names: tuple[str, ...]) -> dict[str, jax.Array]:
@@ -100,11 +100,11 @@ class JaxLearner:
             loss = float(loss) if loss.is_ready() else self._loss
         self._loss = loss
         self._params = params
-        self._touched = ()
-        is_on = self.learner.step(tokens=tokens, loss=loss)
+        self._refreshed = ()
+        is_running = self.learner.step(tokens=tokens, loss=loss)
         # Keep the parameters, because `close` reads the remaining work from them.
-        self._params = self.with_copies(params, self._touched)
-        return self._params, is_on
+        self._params = self.with_copies(params, self._refreshed)
+        return self._params, is_running
 
     @property
     def assignment(self) -> atoll.Assignment:
@@ -126,8 +126,8 @@ class JaxLearner:
 
         Only once in a step: a tensor may be in two fragments, and have the first one's new values.
         """
-        names = [name for name in names if name not in self._touched]
-        self._touched = tuple(sorted({*self._touched, *names}))
+        names = [name for name in names if name not in self._refreshed]
+        self._refreshed = tuple(sorted({*self._refreshed, *names}))
         for name, array in self._select(self._params, tuple(names)).items():
             self._copies[name].copy_(_to_torch(array))
 

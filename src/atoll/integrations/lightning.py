@@ -53,19 +53,19 @@ class AtollCallback(Callback):
         options: atoll.SiteOptions | None = None,
     ):
         self._site = atoll.Site(invite, name, options, LIBRARY)
-        self._changes = ExitStack()
+        self._undo = ExitStack()
         """Undoes what was changed in the script's own objects."""
         self._has_stepped = False
-        self._own_steps = self._own_epochs = 0
+        self._config_steps = self._config_epochs = 0
         """The length in the config; 0 if it has none."""
-        self._reached = (0, 0)
+        self._resumed_at = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
-        self._shared: object = None
-        self._by_epoch: list[Any] = []
+        self._shared_loaders: object = None
+        self._epoch_schedulers: list[Any] = []
         """The schedulers that count epochs, and follow the run."""
         self._val_check_batch: Any = None
-        """Lightning's own. `_num_checked` counts those of this epoch that have been due."""
-        self._num_checked = 0
+        """Lightning's own. `_num_validations` counts those of this epoch that have been due."""
+        self._num_validations = 0
 
     @property
     def learner(self) -> atoll.Learner:
@@ -75,11 +75,14 @@ class AtollCallback(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """State the job, divide the accumulation, and join."""
         check_names(trainer)
-        self._shared = None
+        self._shared_loaders = None
         move_checkpoints(trainer)  # a default folder has only just been chosen
-        self._own_steps, self._own_epochs = _steps_of(trainer), max(0, trainer.max_epochs or 0)
-        job = _job_of(trainer, self._own_steps)
-        self._changes.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
+        self._config_steps, self._config_epochs = (
+            _steps_of(trainer),
+            max(0, trainer.max_epochs or 0),
+        )
+        job = _job_of(trainer, self._config_steps)
+        self._undo.callback(setattr, trainer, "accumulate_grad_batches", job.accumulation)
         trainer.accumulate_grad_batches = self._site.assign(job).accumulation
         if not trainer.strategy.restore_checkpoint_after_setup:
             self._join(trainer, pl_module)
@@ -88,15 +91,15 @@ class AtollCallback(Callback):
         """Load the run's current parameters into the model."""
         # Lightning counts the steps of all optimizers, also for `max_steps`.
         num_optimizers = max(1, len(trainer.optimizers)) if self._site.job.epochs else 1
-        steps_done = self._reached[1] // num_optimizers
+        steps_done = self._resumed_at[1] // num_optimizers
         folder = trainer.default_root_dir
         self._site.join(pl_module, trainer.optimizers, steps_done=steps_done, folder=folder)
         for logger in trainer.loggers:
             atoll.wrap(logger, "log_metrics", self._log)
-        if self._own_steps or self.learner.run_steps:
-            _follow_run(trainer.progress_bar_callback, lambda: self._site.run_step)
+        if self._config_steps or self.learner.run_steps:
+            _show_run_in_bar(trainer.progress_bar_callback, lambda: self._site.run_step)
 
-        _allow_more(trainer, *self._reached)
+        _raise_limits(trainer, *self._resumed_at)
 
         def stepped(*_: object) -> None:
             self._has_stepped = True
@@ -106,46 +109,46 @@ class AtollCallback(Callback):
         ]
 
     def _log(
-        self, own: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
+        self, original: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
         """Log on the axis that all sites share, with Atoll's own figures."""
         run_step, length = self._site.run_step
-        own({**metrics, **self._site.figures}, run_step if length else step)
+        original({**metrics, **self._site.figures}, run_step if length else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         """A site may have gone beyond the config's length. Lightning would refuse to resume."""
-        self._reached = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
+        self._resumed_at = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
         if trainer.state.fn == "fit" and trainer.strategy.restore_checkpoint_after_setup:
-            _allow_more(trainer, *self._reached)
+            _raise_limits(trainer, *self._resumed_at)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make learning rates follow the run's progress, and divide the data with other sites."""
         if trainer.strategy.restore_checkpoint_after_setup:  # as with FSDP and DeepSpeed
             self._join(trainer, pl_module)
         self._share(trainer)
-        self._by_epoch = []
+        self._epoch_schedulers = []
         for config in trainer.lr_scheduler_configs:
             by_step = config.interval == "step"
-            length = self._own_steps if by_step else self._own_epochs
+            length = self._config_steps if by_step else self._config_epochs
             if not by_step and not length:  # the config has steps
-                length = self._own_steps * self._site.job.accumulation / _num_batches(trainer)
+                length = self._config_steps * self._site.job.accumulation / _num_batches(trainer)
             if atoll.lr_by_progress(config.scheduler, length) and not by_step:
-                self._by_epoch.append(config.scheduler)
+                self._epoch_schedulers.append(config.scheduler)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Lightning may have made a new loader, and a restarted site is some epochs behind."""
         self._share(trainer)
-        self._num_checked, epochs = 0, trainer.fit_loop.epoch_progress.current
+        self._num_validations, epochs = 0, trainer.fit_loop.epoch_progress.current
         behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
         for name in ("ready", "started", "processed", "completed"):
             setattr(epochs, name, getattr(epochs, name) + behind)
 
     def _share(self, trainer: Trainer) -> None:
         loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
-        if loaders is not self._shared:
-            self._shared, self._val_check_batch = loaders, trainer.val_check_batch
+        if loaders is not self._shared_loaders:
+            self._shared_loaders, self._val_check_batch = loaders, trainer.val_check_batch
             # Of several, the job names none, so each gets an order of this site's own.
             for loader in loaders.flattened:
                 if isinstance(loader, DataLoader):
@@ -178,12 +181,12 @@ class AtollCallback(Callback):
             if not self._site.step(loss=loss):
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
-            for scheduler in self._by_epoch:  # an epoch of the site's own may end too late
+            for scheduler in self._epoch_schedulers:  # an epoch of the site's own may end too late
                 scheduler.step()
-        self._plan_validation(trainer, batch_idx)
-        _allow_more(trainer, trainer.current_epoch, trainer.global_step)
+        self._schedule_validation(trainer, batch_idx)
+        _raise_limits(trainer, trainer.current_epoch, trainer.global_step)
 
-    def _plan_validation(self, trainer: Trainer, batch_idx: int) -> None:
+    def _schedule_validation(self, trainer: Trainer, batch_idx: int) -> None:
         """Lightning validates after so many batches of an epoch, which a site may never reach."""
         epoch, interval = self._site.epoch, self._val_check_batch
         if epoch is None or trainer.check_val_every_n_epoch is None or not interval:
@@ -192,8 +195,8 @@ class AtollCallback(Callback):
         done = min(num_batches - 1, (epoch - trainer.current_epoch) * num_batches)
         if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or batch_idx + 1 == num_batches:
             done = num_batches
-        is_due = done // interval > self._num_checked
-        self._num_checked = max(self._num_checked, done // interval)
+        is_due = done // interval > self._num_validations
+        self._num_validations = max(self._num_validations, done // interval)
         trainer.val_check_batch = batch_idx + 1 if is_due else batch_idx + 2
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -226,7 +229,7 @@ class AtollCallback(Callback):
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining work, and leave."""
-        self._changes.close()
+        self._undo.close()
         trainer.val_check_batch = self._val_check_batch
         self._note_best(trainer)
         self._site.close()
@@ -293,7 +296,7 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
             logger._experiment = type(logger)(logger.save_dir, logger.name, curve).experiment  # noqa: SLF001
 
 
-def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
+def _show_run_in_bar(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
     """Make tqdm's or rich's progress bar one bar for the run, instead of one for each epoch."""
     is_rich = hasattr(bar, "train_progress_bar_id")
     if not is_rich and not hasattr(bar, "init_train_tqdm"):
@@ -301,7 +304,7 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
     has_begun = False
 
     def on_batch_end(
-        own: Any, trainer: Trainer, module: Any, outputs: Any, batch: Any, _: int
+        original: Any, trainer: Trainer, module: Any, outputs: Any, batch: Any, _: int
     ) -> None:
         nonlocal has_begun
         step, length = step_of_run()
@@ -315,13 +318,13 @@ def _follow_run(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> None:
             change = bar.progress.update if has_begun else bar.progress.reset
             change(bar.train_progress_bar_id, description="Run", total=length, completed=step)
         has_begun = True
-        own(trainer, module, outputs, batch, step - 1)
+        original(trainer, module, outputs, batch, step - 1)
 
     atoll.wrap(bar, "on_train_epoch_start", lambda *_: None)
     atoll.wrap(bar, "on_train_batch_end", on_batch_end)
 
 
-def _allow_more(trainer: Trainer, epoch: int, step: int) -> None:
+def _raise_limits(trainer: Trainer, epoch: int, step: int) -> None:
     """Keep Lightning's own limits just ahead. A site may have to make up for others that are away.
 
     They aren't simply removed, because modules compute with them.

@@ -38,9 +38,9 @@ def continue_curve(logger: Any, curve: str) -> None:
         # The time, as in tb/20260131-0930, may be followed by /replica_0 and /rank_0.
         return re.sub(r"\d{8}-\d{4}(?=(/(replica|rank)_\d+)*$)", curve, argument)
 
-    def init(own: Callable[..., None], *args: Any, **options: Any) -> None:
+    def init(original: Callable[..., None], *args: Any, **options: Any) -> None:
         # 0.4 passes the folder by position, and 0.5 by name.
-        own(*map(renamed, args), **{name: renamed(value) for name, value in options.items()})
+        original(*map(renamed, args), **{name: renamed(value) for name, value in options.items()})
 
     atoll.wrap(logger, "__init__", init)
 
@@ -52,8 +52,8 @@ class TitanLearner:
         LIBRARY.require(trainer, *NAMES)
         self._trainer, self._engine, self._config = trainer, trainer.engine, trainer.config
         self._site = atoll.Site(library=LIBRARY)
-        self._goes_on = True
-        self._unseen = {"load_checkpoint"}
+        self._is_running = True
+        self._expected_calls = {"load_checkpoint"}
         """The wrapped methods that have to be called before the next step begins."""
 
     def connect(self) -> None:
@@ -103,30 +103,30 @@ class TitanLearner:
         self._site.join(engine.model_parts[0], optimizers, steps_done=engine.num_completed_steps)
         for scheduler in engine.optim.lr_schedulers:
             atoll.lr_by_progress(scheduler, config.training.steps)
-        self._unseen.discard("load_checkpoint")
+        self._expected_calls.discard("load_checkpoint")
         return is_loaded
 
-    def _own_batches(self, own: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
+    def _own_batches(self, original: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
         """All sites read the data in the same order, and each takes its own micro-batches."""
 
         def counted(batches: Iterator[Any]) -> Iterator[Any]:
             for batch in batches:
-                self._unseen.discard("microbatch_generator")
+                self._expected_calls.discard("microbatch_generator")
                 self._site.begin_batch(batch)
                 yield batch
 
-        return own(counted(self._site.share_batches(loader)))
+        return original(counted(self._site.share_batches(loader)))
 
     def _step(self, step: Callable[[], Any]) -> Any:
         norm = step()
-        self._unseen.discard("optim_step")
+        self._expected_calls.discard("optim_step")
         tokens = self._site.assignment.step_size // dist.get_world_size()
-        self._goes_on = self._site.step(tokens=tokens)
+        self._is_running = self._site.step(tokens=tokens)
         return norm
 
     def _save(self, save: Callable[..., bool], last_step: bool = False) -> bool:
         """The last step is the run's, not the config's."""
-        asked, last_step = self._config.checkpointer, not self._goes_on
+        asked, last_step = self._config.checkpointer, not self._is_running
         step = self._engine.num_completed_steps
         if asked is None or not (last_step or step % asked.interval == 0):
             return save(last_step=False)
@@ -135,32 +135,37 @@ class TitanLearner:
             self._engine.checkpointer.maybe_wait_for_staging()  # until it has copied the weights
         return is_saved
 
-    def _should_continue(self, _own: Callable[[], bool]) -> bool:
-        if self._unseen:
-            raise LIBRARY.changed(f"its loop doesn't call {min(self._unseen)}")
-        self._unseen = {"microbatch_generator", "optim_step"}
-        if not self._goes_on:
+    def _should_continue(self, _original: Callable[[], bool]) -> bool:
+        if self._expected_calls:
+            raise LIBRARY.changed(f"its loop doesn't call {min(self._expected_calls)}")
+        self._expected_calls = {"microbatch_generator", "optim_step"}
+        if not self._is_running:
             self._site.close()
-        return self._goes_on
+        return self._is_running
 
     def _validate(self, validate: Callable[..., None], *args: Any) -> None:
         with self._site.learner.merged():
             validate(*args)
 
     def _show_loss(
-        self, own: Callable[..., None], step: int, loss: float | Tensor, *args: Any, **more: Any
+        self,
+        original: Callable[..., None],
+        step: int,
+        loss: float | Tensor,
+        *args: Any,
+        **more: Any,
     ) -> None:
         self._site.learner.show(loss=loss)
-        own(step, loss, *args, **more)
+        original(step, loss, *args, **more)
 
     def _show_held_out_loss(
-        self, own: Callable[..., None], loss: float, *args: Any, **more: Any
+        self, original: Callable[..., None], loss: float, *args: Any, **more: Any
     ) -> None:
         self._site.learner.show(eval_loss=loss)
-        own(loss, *args, **more)
+        original(loss, *args, **more)
 
-    def _log(self, own: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
-        own(metrics | self._site.figures, self._site.run_step[0])
+    def _log(self, original: Callable[..., None], metrics: dict[str, Any], _step: int) -> None:
+        original(metrics | self._site.figures, self._site.run_step[0])
 
 
 def _is_offloaded(config: Any) -> bool:

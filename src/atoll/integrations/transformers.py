@@ -68,12 +68,12 @@ class AtollCallback(TrainerCallback):
         self._site = atoll.Site(invite, name, options, LIBRARY)
         self._trainer: Any = None
         """The Trainer, if it has made its scheduler itself, and so can make another."""
-        self._own_steps = self._scheduled_steps = 0
+        self._config_steps = self._scheduled_steps = 0
         """The length in the config, and the one that the scheduler was made for."""
-        self._changes = ExitStack()
+        self._undo = ExitStack()
         """Gives the Trainer's arguments their own accumulation back."""
         self._loss: Any = None
-        _introduce_trainers()
+        _patch_trainer_class()
 
     @property
     def learner(self) -> atoll.Learner:
@@ -86,53 +86,53 @@ class AtollCallback(TrainerCallback):
         """State the job and divide the accumulation, before the Trainer builds its loop with
         `values_for(args)`. Returns those values. The last, `max_steps`, stays the config's.
         """
-        self._changes.close()  # the Trainer tries again if it has run out of memory
+        self._undo.close()  # the Trainer tries again if it has run out of memory
         check_names(trainer)
         values = values_for(args)
         if type(values) is not tuple:
             raise LIBRARY.changed("set_initial_training_values doesn't return a tuple")
-        self._own_steps = values[-1]
+        self._config_steps = values[-1]
         assignment = self._site.assign(_job_of(trainer, args, loader, values_for))
         own_accumulation = args.gradient_accumulation_steps
-        self._changes.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
+        self._undo.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
         args.gradient_accumulation_steps = assignment.accumulation
         if assignment.reading != "own":
             args.ignore_data_skip = True  # the run knows which rows have been read
         self._wrap_methods(trainer)
         longer = copy(args)  # a stream's epoch is as long as the training
         longer.max_steps *= assignment.division if args.max_steps > 0 else 1
-        return (ENDLESS, *values_for(longer)[1:-1], self._own_steps)
+        return (ENDLESS, *values_for(longer)[1:-1], self._config_steps)
 
     def _wrap_methods(self, trainer: Trainer) -> None:
         """Count the Trainer's batches, and let its loggers and progress bar see the run's step."""
         makes_scheduler = trainer.lr_scheduler is None or trainer is self._trainer
         self._trainer = trainer if makes_scheduler else None
         atoll.wrap(trainer, "training_step", self._training_step)
-        atoll.wrap(trainer.callback_handler, "on_log", self._on_axis_of_run)
+        atoll.wrap(trainer.callback_handler, "on_log", self._with_run_step)
         for callback in trainer.callback_handler.callbacks:
             if type(callback).__name__ == "ProgressCallback":
-                atoll.wrap(callback, "on_step_end", self._on_axis_of_run)
+                atoll.wrap(callback, "on_step_end", self._with_run_step)
 
-    def _training_step(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
+    def _training_step(self, original: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
         self._site.begin_batch()
-        loss = own(*args, **more)
+        loss = original(*args, **more)
         # A CUDA graph overwrites its output in the next micro-batch.
         self._loss = loss.clone() if self._loss is None else self._loss + loss
         return loss
 
-    def _on_axis_of_run(
-        self, own: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
+    def _with_run_step(
+        self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
     ) -> Any:
         if self._site.has_joined:  # the Trainer may evaluate before it trains
             state = copy(state)
             state.global_step, state.max_steps = self._site.run_step
-            bar = getattr(getattr(own, "__self__", None), "training_bar", None)
+            bar = getattr(getattr(original, "__self__", None), "training_bar", None)
             if bar is not None:
                 bar.total = state.max_steps
             if rest and isinstance(rest[-1], dict):  # the metrics to log
                 rest[-1].update(self._site.figures)
-        return own(args, state, *rest, **more)
+        return original(args, state, *rest, **more)
 
     def on_train_begin(
         self,
@@ -149,7 +149,7 @@ class AtollCallback(TrainerCallback):
         """Join, and load the run's current parameters into the model."""
         if logging.getLogger("atoll").level == logging.NOTSET:  # many scripts silence all libraries
             logging.getLogger("atoll").setLevel(logging.INFO)
-        if (state.num_train_epochs, state.max_steps) != (ENDLESS, self._own_steps):
+        if (state.num_train_epochs, state.max_steps) != (ENDLESS, self._config_steps):
             raise LIBRARY.changed("its loop doesn't follow set_initial_training_values")
         more = {"folder": args.output_dir, "tokenizer": processing_class}
         self._site.join(model, optimizer, steps_done=state.global_step, **more)
@@ -163,7 +163,7 @@ class AtollCallback(TrainerCallback):
     ) -> None:
         """Put this learner's own latest work back into the model, and follow the run's length."""
         self._site.resume()
-        length = self.learner.run_steps or self._own_steps
+        length = self.learner.run_steps or self._config_steps
         state.max_steps = max(length, state.global_step + 2)  # or the Trainer would stop itself
         if length != self._scheduled_steps and self._trainer is not None:
             self._scheduled_steps = length
@@ -232,7 +232,7 @@ class AtollCallback(TrainerCallback):
             log.warning(text, self.learner.name, state.global_step, 100 * self.learner.progress)
         best = state.best_model_checkpoint if args.load_best_model_at_end else None
         self._site.close(keep_weights=bool(best))
-        self._changes.close()
+        self._undo.close()
         if best:
             text = "%s: loaded the best merged model, from %s"
             log.info(text, self.learner.name, best)
@@ -249,7 +249,7 @@ def check_names(trainer: Trainer) -> None:
 
 
 @cache
-def _introduce_trainers() -> None:
+def _patch_trainer_class() -> None:
     """Callbacks can neither see their Trainer nor give it more epochs, so wrap the method in which
     it computes them. Trainers without our callback aren't affected.
     """
@@ -258,10 +258,10 @@ def _introduce_trainers() -> None:
     LIBRARY.require(Trainer, "set_initial_training_values")
 
     def values(
-        own: Any, trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any
+        original: Any, trainer: Trainer, args: Any, dataloader: Any, *more: Any, **options: Any
     ) -> Any:
         def values_for(arguments: Any) -> Any:
-            return own(trainer, arguments, dataloader, *more, **options)
+            return original(trainer, arguments, dataloader, *more, **options)
 
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, AtollCallback):
@@ -277,8 +277,8 @@ def _job_of(
     data = replace(atoll.data_of(loader), batch_size=args.train_batch_size)
     accumulation = args.gradient_accumulation_steps
     # Trainers that generate have already built a loader whose batches are whole steps.
-    loaded_rows = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
-    loads_steps = accumulation > 1 and loaded_rows == accumulation * args.train_batch_size
+    loaded_samples = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
+    loads_steps = accumulation > 1 and loaded_samples == accumulation * args.train_batch_size
     if args.max_steps <= 0:  # with sequence parallelism, an epoch has more batches than the loader
         one_epoch = copy(args)
         one_epoch.num_train_epochs = one_epoch.gradient_accumulation_steps = 1

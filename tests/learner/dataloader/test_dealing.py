@@ -24,11 +24,11 @@ from atoll.core.settings import ProtocolSettings
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.data import DataGroup, SharedRows
-from atoll.learner.dataloader import draws
+from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.dealing import Dealer
 from atoll.learner.driver import Channel
 from atoll.learner.run_terms import RunTerms
-from atoll.learner.unedited.guess.loop import training_draws
+from atoll.learner.unedited.guess.loop import training_sampler
 from learner.dataloader.loaders import KINDS, ROWS, loader_of, seeded
 
 Make = Callable[[int], DataLoader[Any]]
@@ -36,15 +36,15 @@ Make = Callable[[int], DataLoader[Any]]
 
 @pytest.fixture(autouse=True)
 def _as_under_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(draws, "dealers", [])
-    monkeypatch.setattr(draws, "_watchers", [])
-    draws.watch(lambda: True)
+    monkeypatch.setattr(sampler_hook, "dealers", [])
+    monkeypatch.setattr(sampler_hook, "_watchers", [])
+    sampler_hook.watch(lambda: True)
     new_process()
 
 
 def new_process() -> None:
-    draws.dealers.clear()
-    draws._draws.clear()
+    sampler_hook.dealers.clear()
+    sampler_hook._live_samplers.clear()
 
 
 @dataclass
@@ -223,7 +223,7 @@ def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
 
 def followed(model: nn.Module, part: BatchSlice, seat: int = 0) -> Dealer:
     """As after the step at which it joins, and the whole one that follows."""
-    found = training_draws()
+    found = training_sampler()
     loader = None if found is None else found.loader
     job = Job(ends_itself=True) if loader is None else job_of(loader, ends_itself=True)
     stretches = (Stretch(0, job.global_batch_size, part),) if part.size < 1 else ()
@@ -299,14 +299,14 @@ def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
 
 def test_loop_with_two_loaders_has_no_training_loader_but_orders_of_its_own() -> None:
     next(iter(loader_of(batch_size=8)))  # a fixed batch for pictures, say
-    assert training_draws() is None
+    assert training_sampler() is None
     later = []
     for seat in range(2):
         new_process()
         loaders = (loader_of(batch_size=8, shuffle=True, generator=seeded(0)) for _ in range(2))
         both = zip(*loaders, strict=True)
         next(both)
-        assert training_draws() is None
+        assert training_sampler() is None
         followed(nn.Linear(1, 1), BatchSlice(), seat)
         later += next(both)
     assert len({tuple(batch) for batch in later}) == 4
@@ -315,10 +315,10 @@ def test_loop_with_two_loaders_has_no_training_loader_but_orders_of_its_own() ->
 def test_user_can_name_the_training_loader_by_its_size() -> None:
     both = zip(loader_of(batch_size=8), loader_of(rows=range(30), batch_size=8), strict=False)
     next(both)
-    named = training_draws(num_rows=30)
+    named = training_sampler(num_samples=30)
     assert named is not None and len(cast(Sized, named.loader.dataset)) == 30
     with pytest.raises(LookupError, match="have 403 and 30 rows"):
-        training_draws(num_rows=31)
+        training_sampler(num_samples=31)
 
 
 def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() -> None:
@@ -326,7 +326,7 @@ def test_loader_whose_workers_have_only_prefetched_is_not_the_training_loader() 
     epoch = iter(loader_of(batch_size=8))
     next(epoch)
     idle: Any = SimpleNamespace(num_workers=2, prefetch_factor=2)
-    prefetching = iter(draws.Draws(idle, [[0]] * 9))
+    prefetching = iter(sampler_hook.WatchedSampler(idle, [[0]] * 9))
     list(islice(prefetching, 4))
-    found = training_draws()
+    found = training_sampler()
     assert found is not None and found.loader is not idle

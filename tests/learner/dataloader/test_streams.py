@@ -53,7 +53,7 @@ def test_sites_begin_with_different_rows_of_a_stream_and_lose_none() -> None:
 def test_restarted_site_goes_on_where_its_seat_was(num_read: int) -> None:
     seat, loader = seated(1, 2)
     before = list(islice(loader, num_read))
-    seat, loader = seated(1, 2, start=seat.row)
+    seat, loader = seated(1, 2, start=seat.position)
     assert [*before, *islice(loader, 12 - num_read)] == [1, 3, 5, 7, 9, 11, 0, 2, 4, 6, 8, 10]
     seat.stepped(RunProgress())
     assert len(list(loader)) == 12, "a later epoch skips nothing"
@@ -64,8 +64,8 @@ def test_added_site_gets_rows_that_no_other_reads() -> None:
     epochs = [iter(fast_loader), iter(slow_loader)]
     rows = [*islice(epochs[0], 20), *islice(epochs[1], 5)]
     for seat in (fast, slow):
-        seat.stepped(RunProgress(stream_row=seat.row, added_at=(fast.row,)))
-    epochs.append(iter(seated(2, 2, fast.row, (fast.row,), stream=endless())[1]))
+        seat.stepped(RunProgress(stream_row=seat.position, added_at=(fast.position,)))
+    epochs.append(iter(seated(2, 2, fast.position, (fast.position,), stream=endless())[1]))
     rows += [row for epoch in epochs for row in islice(epoch, 40)]
     assert sorted(rows)[:100] == list(range(100)) and len(set(rows)) == len(rows)
 
@@ -80,8 +80,8 @@ def test_workers_say_how_far_they_have_read() -> None:
     }
     seat, loader = seated(0, 2, **options)
     before = list(islice(loader, 50))
-    assert 100 <= seat.row <= 112
-    assert max(before) < min(islice(seated(0, 2, seat.row, **options)[1], 50)) <= 112
+    assert 100 <= seat.position <= 112
+    assert max(before) < min(islice(seated(0, 2, seat.position, **options)[1], 50)) <= 112
 
 
 def test_stream_is_shuffled_anew_if_skipping_would_take_long(
@@ -93,5 +93,5 @@ def test_stream_is_shuffled_anew_if_skipping_would_take_long(
 
     seat, loader = seated(0, 2, MOST_SKIPPED + 2, stream=Shuffling())
     loader.dataset.set_epoch(1)  # type: ignore[attr-defined]
-    assert next(iter(loader)) == 2001 and seat.row > MOST_SKIPPED
+    assert next(iter(loader)) == 2001 and seat.position > MOST_SKIPPED
     assert "has read 1000002 rows" in caplog.text

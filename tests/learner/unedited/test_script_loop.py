@@ -26,7 +26,7 @@ def played(folder: Path, code: str) -> tuple[ScriptLoop | None, list[bool]]:
     loops, behind = [], []
     names: dict[str, Any] = {
         "step": lambda: loops or loops.append(read_loop()),
-        "test": lambda: behind.append(loops[0].is_behind),
+        "test": lambda: behind.append(loops[0].has_ended),
         "loader": DataLoader(cast(Any, range(10)), 2),
         "args": SimpleNamespace(epochs=3, start=2),
         "model": nn.Linear(1, 1),

@@ -33,8 +33,8 @@ from atoll.learner.adapter.final_model import install_final_model, tell_loop_has
 from atoll.learner.adapter.forwards import Forwards, num_tokens
 from atoll.learner.adapter.inputs import Inputs
 from atoll.learner.dataloader.dealing import Dealer
-from atoll.learner.dataloader.draws import is_stream, num_prefetched
 from atoll.learner.dataloader.loaders import inner_loader
+from atoll.learner.dataloader.sampler_hook import is_stream, num_prefetched
 from atoll.learner.dataloader.streams import StreamSeat, divide_stream, seat_of
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import JoinError, short_traceback
@@ -186,7 +186,7 @@ class Site:
         seat = self._take_seat(batch_rows=1, num_ahead=0)
         if self._plan.job.steps_done:
             seat.skip = 0
-        return seat.rows_of(batches)
+        return seat.samples_of(batches)
 
     def _take_seat(self, batch_rows: int, num_ahead: int) -> StreamSeat:
         seat = seat_of(self._runtime, self._plan.assignment, batch_rows, num_ahead)
@@ -244,7 +244,7 @@ class Site:
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
         self._runtime.received = self._inputs.received._replace(
-            stream_row=seat.row if seat else 0, sliced=self._dealer.slicer.progress
+            stream_row=seat.position if seat else 0, sliced=self._dealer.slicer.progress
         )
 
     def _counted_tokens(self) -> int:

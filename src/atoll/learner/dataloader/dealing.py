@@ -24,10 +24,16 @@ from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
 from atoll.core.workload.dealing import Epochs, Hand, Slicer
 from atoll.learner.data import reserve_for
-from atoll.learner.dataloader import draws as hook
-from atoll.learner.dataloader.draws import Draws, is_stream, num_prefetched, own_sampler, read_draws
+from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
 from atoll.learner.dataloader.loaders import inner_loader, length_of
+from atoll.learner.dataloader.sampler_hook import (
+    WatchedSampler,
+    is_stream,
+    num_prefetched,
+    original_sampler,
+    samplers_read,
+)
 from atoll.learner.runtime import LearnerRuntime
 
 PREFETCHED_STEPS = 2
@@ -49,7 +55,7 @@ class Dealer:
         self._modes: list[bool] = []
         """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
         self._stepped_s = 0.0
-        self._rank_seed: int | None = None
+        self._seed_index: int | None = None
         self._num_adopted = Counter[int]()
         """By length. Two loaders of one length need different orders."""
         self.num_prefetched = 0
@@ -57,9 +63,9 @@ class Dealer:
         self.slicer = Slicer(job, self._heard)
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
         self.epochs = Epochs(job, assignment, self._heard, has_own_epochs, learner.progress)
-        self._changes = ExitStack()
-        hook.install()
-        hook.dealers[:] = [self]
+        self._undo = ExitStack()
+        sampler_hook.install()
+        sampler_hook.dealers[:] = [self]
 
     def _heard(self) -> RunProgress:
         return self._learner.heard
@@ -74,18 +80,18 @@ class Dealer:
         """Deal this loader's batches from now on, in place of any earlier one's."""
         self._main = loader = inner_loader(loader)
         self.slicer.num_prefetched = num_prefetched(loader)
-        if self._rank_seed is None:
-            self._rank_seed = self._seed_of_rank(own_sampler(loader))
+        if self._seed_index is None:
+            self._seed_index = self._choose_seed_index(original_sampler(loader))
         self._adopt(loader)
 
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
         """Deal whichever loaders the loop reads between two steps, beginning with `loader`."""
         self._models, self._modes = models, [model.training for model in models]
-        read = [draws for draws in read_draws() if not is_stream(draws.loader)]
-        ahead = [num_prefetched(draws.loader) for draws in read_draws()]
+        read = [watched for watched in samplers_read() if not is_stream(watched.loader)]
+        ahead = [num_prefetched(watched.loader) for watched in samplers_read()]
         self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
         self.slicer.num_whole_steps = WHOLE_STEPS
-        self._rank_seed = self._seed_of_rank(read[-1].own if read else ())
+        self._seed_index = self._choose_seed_index(read[-1].original if read else ())
         # Of several processes, the first may be the only one that reads.
         if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
             self.share(cast(DataLoader[Any], loader))
@@ -94,60 +100,64 @@ class Dealer:
         """A loop may read several loaders, or make a new one for each epoch or shard."""
         since_s, self._stepped_s = self._stepped_s, time.monotonic()
         self.epochs.stepped(self._learner.progress)
-        read = [draws for draws in read_draws(since_s) if not is_stream(draws.loader)]
-        is_main_read = any(draws.loader is self._main and not draws.is_used_up for draws in read)
-        new = [draws for draws in read if not (draws.is_used_up or self.knows(draws.loader))]
-        for draws in new if self._models else ():
+        read = [watched for watched in samplers_read(since_s) if not is_stream(watched.loader)]
+        is_main_read = any(
+            watched.loader is self._main and not watched.is_exhausted for watched in read
+        )
+        new = [
+            watched for watched in read if not (watched.is_exhausted or self.knows(watched.loader))
+        ]
+        for watched in new if self._models else ():
             if self._main is not None and not is_main_read and len(new) == 1:
-                self._main = draws.loader
-            self._adopt(draws.loader)
+                self._main = watched.loader
+            self._adopt(watched.loader)
 
     def remove(self) -> None:
         """The script may use its loader again."""
-        hook.dealers[:] = [dealer for dealer in hook.dealers if dealer is not self]
-        self._changes.close()
+        sampler_hook.dealers[:] = [dealer for dealer in sampler_hook.dealers if dealer is not self]
+        self._undo.close()
 
     # ------------------------------------------------------------ for the hook
 
     def knows(self, loader: DataLoader[Any]) -> bool:
-        """See `Deals`."""
+        """See `DealerProtocol`."""
         return loader in self._hands
 
-    def trains_on(self, draws: Draws) -> bool:
-        """See `Deals`."""
+    def trains_on(self, watched: WatchedSampler) -> bool:
+        """See `DealerProtocol`."""
         if not torch.is_grad_enabled() or [model.training for model in self._models] != self._modes:
             return False
-        loader, main = draws.loader, self._main
+        loader, main = watched.loader, self._main
         is_next = self._models and main is not None and loader.dataset is main.dataset
         if is_next and not self.knows(loader):
             self.share(loader)
         return self.knows(loader)
 
-    def batches(self, draws: Draws, first: int) -> Iterator[Any]:
-        """See `Deals`."""
-        hand = self._hands[draws.loader]
+    def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
+        """See `DealerProtocol`."""
+        hand = self._hands[watched.loader]
         if hand.leases is not None:
             return hand.leased_epoch(first, self.epochs)
         return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_pass(first)
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
         learner, job, length = self._learner, self._job, length_of(loader)
-        batch_rows = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
+        batch_samples = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
         self._num_adopted[length] += 1
-        rows, reading = None, self._assignment.reading if loader is self._main else "own"
+        leases, reading = None, self._assignment.reading if loader is self._main else "own"
         if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
             self._limit_prefetching(loader)
-            reserve = reserve_for(loader, math.ceil(batch_rows), self._assignment.accumulation)
-            rows = learner.shared_rows(job.data.num_rows, reserve)
-        sampler, rank = own_sampler(loader), self._rank_seed or 0
+            reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
+            leases = learner.shared_rows(job.data.num_rows, reserve)
+        sampler, rank = original_sampler(loader), self._seed_index or 0
         seat = 0 if learner.terms.has_own_data else learner.heard.seat
         self._hands[loader] = Hand(
             common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
             own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
             num_batches=length_of(sampler),
-            batch_rows=batch_rows,
+            batch_rows=batch_samples,
             start=seat * length // learner.terms.protocol.M % max(1, length),
-            leases=rows if rows is not None and rows.num_ahead else None,
+            leases=leases if leases is not None and leases.num_ahead else None,
             is_sliced=reading == "sliced",
         )
 
@@ -161,9 +171,9 @@ class Dealer:
                 PREFETCHED_STEPS * self._assignment.accumulation / loader.num_workers
             )
             loader.prefetch_factor = min(own, max(2, needed))  # torch's default is 2
-            self._changes.callback(setattr, loader, "prefetch_factor", own)
+            self._undo.callback(setattr, loader, "prefetch_factor", own)
 
-    def _seed_of_rank(self, sampler: Any) -> int:
+    def _choose_seed_index(self, sampler: Any) -> int:
         """A site's processes need the same seed if the sampler gives each its own part. But some
         scripts rely on different seeds instead. So keep apart those that only a seed sets apart.
         """

@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-AHEAD = 16
+CHUNK_BATCHES = 16
 """So many batches are drawn at once, because swapping the generators takes a while."""
 RandomStates = tuple[Any, Any, torch.Tensor]
 
@@ -34,20 +34,20 @@ class SeededEpochs:
 
     def __init__(self, sampler: Any, seed: str) -> None:
         self._sampler, self._seed = sampler, seed
-        self._turn = -1
+        self._epoch = -1
         self._source: Iterator[Any] = iter(())
         self._first = 0
         self._drawn: list[Any] = []
         """The batches from number `_first` on that have been taken from `_source`."""
         self._states = _states_for(seed)
-        self._generators = _OurGenerators(seed)
+        self._generators = _SeededGenerators(seed)
 
-    def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
         """The batches of a pass from `first` up to `stop`, or as many as the sampler has."""
         number = first
         while number < stop:
-            if turn != self._turn or number < self._first:
-                self._begin(turn)
+            if epoch != self._epoch or number < self._first:
+                self._begin(epoch)
             if number >= self._first + len(self._drawn):
                 self._draw_from(number)
             if not self._drawn:
@@ -55,15 +55,15 @@ class SeededEpochs:
             yield self._drawn[number - self._first]
             number += 1
 
-    def _begin(self, turn: int) -> None:
-        seed = f"{self._seed}/{turn}"
-        self._turn, self._first, self._drawn = turn, 0, []
-        self._states, self._generators = _states_for(seed), _OurGenerators(seed)
+    def _begin(self, epoch: int) -> None:
+        seed = f"{self._seed}/{epoch}"
+        self._epoch, self._first, self._drawn = epoch, 0, []
+        self._states, self._generators = _states_for(seed), _SeededGenerators(seed)
         with self._seeded():
             inner = self._sampler
             while inner is not None:  # samplers wrap each other under these two names
                 if callable(getattr(inner, "set_epoch", None)):
-                    inner.set_epoch(turn)
+                    inner.set_epoch(epoch)
                 batcher = getattr(inner, "batch_sampler", None)
                 inner = getattr(inner, "sampler", None) if batcher is None else batcher
             self._source = iter(self._sampler)
@@ -71,22 +71,22 @@ class SeededEpochs:
     def _draw_from(self, number: int) -> None:
         num_skipped = number - self._first - len(self._drawn)
         with self._seeded():
-            batches = islice(self._source, num_skipped, num_skipped + AHEAD)
+            batches = islice(self._source, num_skipped, num_skipped + CHUNK_BATCHES)
             # A sampler may fill the same list again.
             self._drawn = [batch[:] if type(batch) is list else batch for batch in batches]
         self._first = number
 
     @contextmanager
     def _seeded(self) -> Iterator[None]:
-        scripts = _swap(self._states)
+        saved = _swap(self._states)
         try:
             with self._generators:
                 yield
         finally:
-            self._states = _swap(scripts)
+            self._states = _swap(saved)
 
 
-class _OurGenerators(TorchFunctionMode):
+class _SeededGenerators(TorchFunctionMode):
     """Gives each call a new generator, so that a longer draw in one process shifts no other."""
 
     def __init__(self, seed: str) -> None:
@@ -97,21 +97,21 @@ class _OurGenerators(TorchFunctionMode):
         self, function: Callable[..., Any], _: object, args: Any = (), options: Any = None
     ) -> Any:
         options = dict(options or {})
-        if (theirs := options.get("generator")) is not None:
+        if (given := options.get("generator")) is not None:
             self._num_calls += 1
             seed = crc32(f"{self._seed}/{self._num_calls}".encode())
-            options["generator"] = torch.Generator(theirs.device).manual_seed(seed)
+            options["generator"] = torch.Generator(given.device).manual_seed(seed)
         return function(*args, **options)
 
 
 @contextmanager
 def seeded(seed: str) -> Iterator[None]:
     """Seed the global generators for this block, and give the script its own back afterwards."""
-    scripts = _swap(_states_for(seed))
+    saved = _swap(_states_for(seed))
     try:
         yield
     finally:
-        _swap(scripts)
+        _swap(saved)
 
 
 def _states_for(seed: str) -> RandomStates:

@@ -19,11 +19,11 @@ from atoll.common.protocol import site
 from atoll.core import problems
 from atoll.core.advice import explain
 from atoll.core.job import Data
-from atoll.learner.dataloader.draws import HOOK, is_stream
 from atoll.learner.dataloader.epochs import seeded
+from atoll.learner.dataloader.sampler_hook import HOOK, is_stream
 from atoll.learner.library import Library
 
-NUM_SAMPLED_ROWS = 16
+NUM_HASHED_SAMPLES = 16
 TORCH, ACCELERATE = Library("torch", "2.13.0"), Library("accelerate", "1.16.0")
 log = logging.getLogger("atoll.learner")
 
@@ -37,9 +37,9 @@ def data_of(loader: DataLoader[Any]) -> Data:
     batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
     if is_stream(loader):
         return Data(batch_size or 1, num_batches, order="stream")
-    num_rows, digest, is_stable = _fingerprint_in_worker(loader)
-    batch_size = batch_size or math.ceil(num_rows / max(1, num_batches))
-    return Data(batch_size, num_batches, num_rows, "indexed", digest, is_stable)
+    num_samples, digest, is_stable = _fingerprint_in_worker(loader)
+    batch_size = batch_size or math.ceil(num_samples / max(1, num_batches))
+    return Data(batch_size, num_batches, num_samples, "indexed", digest, is_stable)
 
 
 def check_names(loader: object = None) -> None:
@@ -79,8 +79,8 @@ def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
         multiprocessing_context=loader.multiprocessing_context,
         generator=torch.Generator(),  # or it would draw from the script's random numbers
     )
-    ((num_rows, digest, is_stable),) = worker
-    return num_rows, digest, is_stable
+    ((num_samples, digest, is_stable),) = worker
+    return num_samples, digest, is_stable
 
 
 class _OnlyFingerprint(IterableDataset[Any]):
@@ -98,17 +98,17 @@ def fingerprint(dataset: Any) -> tuple[int, str, bool]:
 
     Rows that we can't read have no digest: two data sets of one size would seem to be the same.
     """
-    num_rows = length_of(dataset)
-    digest = _digest_of(dataset, num_rows) if num_rows else ""
-    return num_rows, digest, not digest or digest == _digest_of(dataset, num_rows)
+    num_samples = length_of(dataset)
+    digest = _digest_of(dataset, num_samples) if num_samples else ""
+    return num_samples, digest, not digest or digest == _digest_of(dataset, num_samples)
 
 
-def _digest_of(dataset: Any, num_rows: int) -> str:
-    digest = hashlib.sha256(str(num_rows).encode())
+def _digest_of(dataset: Any, num_samples: int) -> str:
+    digest = hashlib.sha256(str(num_samples).encode())
     # Rows may be augmented at random. With the same seeds, the same data gives the same digest.
     try:
         with seeded("digest"):
-            for index in range(0, num_rows, max(1, num_rows // NUM_SAMPLED_ROWS)):
+            for index in range(0, num_samples, max(1, num_samples // NUM_HASHED_SAMPLES)):
                 for piece in _bytes_of(dataset[index]):
                     digest.update(piece)
     except (TypeError, LookupError, ValueError, NotImplementedError) as error:
@@ -118,21 +118,21 @@ def _digest_of(dataset: Any, num_rows: int) -> str:
     return digest.hexdigest()[:32]
 
 
-def _bytes_of(row: object) -> Iterator[bytes]:
-    if isinstance(row, Mapping):
-        yield from _bytes_of(list(row.values()))
-    elif isinstance(row, list | tuple):
-        for part in row:
+def _bytes_of(sample: object) -> Iterator[bytes]:
+    if isinstance(sample, Mapping):
+        yield from _bytes_of(list(sample.values()))
+    elif isinstance(sample, list | tuple):
+        for part in sample:
             yield from _bytes_of(part)
-    elif isinstance(row, torch.Tensor):
-        yield row.detach().cpu().to_dense().float().numpy().tobytes()
-    elif isinstance(row, str | bytes | int | float | None):
-        yield repr(row).encode()
-    elif hasattr(row, "tobytes"):  # arrays and images
-        yield row.tobytes()
-    elif hasattr(row, "__dataclass_fields__"):
-        yield from _bytes_of([getattr(row, name) for name in row.__dataclass_fields__])
-    elif isinstance(row, PurePath | date | timedelta | Decimal):
-        yield str(row).encode()
+    elif isinstance(sample, torch.Tensor):
+        yield sample.detach().cpu().to_dense().float().numpy().tobytes()
+    elif isinstance(sample, str | bytes | int | float | None):
+        yield repr(sample).encode()
+    elif hasattr(sample, "tobytes"):  # arrays and images
+        yield sample.tobytes()
+    elif hasattr(sample, "__dataclass_fields__"):
+        yield from _bytes_of([getattr(sample, name) for name in sample.__dataclass_fields__])
+    elif isinstance(sample, PurePath | date | timedelta | Decimal):
+        yield str(sample).encode()
     else:
-        raise TypeError(f"a row contains a {type(row).__name__}")
+        raise TypeError(f"a row contains a {type(sample).__name__}")

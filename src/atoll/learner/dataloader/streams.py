@@ -61,7 +61,7 @@ class StreamSeat:
         )
 
     @property
-    def row(self) -> int:
+    def position(self) -> int:
         """How many rows have been read, also in earlier lives and by prefetching."""
         return int(self.shared[0])
 
@@ -73,27 +73,27 @@ class StreamSeat:
     def stepped(self, run: RunProgress) -> None:
         """Call this after each step."""
         self.shared[1] = 1
-        for row in run.added_at[self._num_added :]:
-            self.shared[3 + self._num_added] = max(row, run.stream_row + self._margin)
+        for position in run.added_at[self._num_added :]:
+            self.shared[3 + self._num_added] = max(position, run.stream_row + self._margin)
             self._num_added += 1
 
-    def rows_of(self, stream: Iterable[Any]) -> Iterator[Any]:
+    def samples_of(self, stream: Iterable[Any]) -> Iterator[Any]:
         """One epoch. With workers, each has its own part of the stream, and the first counts."""
         worker, shared = get_worker_info(), self.shared.numpy()
         num_readers, is_first = (worker.num_workers, worker.id == 0) if worker else (1, True)
-        row, skip = (int(shared[0]), 0) if shared[1] else (self.start, self.skip)
-        skip, turn, num_turns = skip // num_readers, 0, 0
-        while num_turns < self._num_seats:
+        position, skip = (int(shared[0]), 0) if shared[1] else (self.start, self.skip)
+        skip, sweep, num_sweeps = skip // num_readers, 0, 0
+        while num_sweeps < self._num_seats:
             held, length = [], 0
             for length, item in enumerate(stream, 1):
                 if length <= skip:
                     shared[2] = length
                     continue
-                num_seats = self._num_seats + bisect_right(shared[3:], row)
-                row += num_readers
+                num_seats = self._num_seats + bisect_right(shared[3:], position)
+                position += num_readers
                 if is_first:
-                    shared[0] = row
-                if (length - 1 - turn - self._number) % num_seats == 0:
+                    shared[0] = position
+                if (length - 1 - sweep - self._number) % num_seats == 0:
                     held.append(item)
                 # Only after each seat has had its row, so that a stream's checkpoint suits all.
                 if length % num_seats == 0:
@@ -101,13 +101,13 @@ class StreamSeat:
                     held.clear()
             yield from held
             if 0 < length <= skip:  # the run has been through the whole stream
-                turn, skip = turn + skip // length, skip % length
+                sweep, skip = sweep + skip // length, skip % length
             else:
-                turn, skip, num_turns = turn + 1, 0, num_turns + 1
+                sweep, skip, num_sweeps = sweep + 1, 0, num_sweeps + 1
 
 
 def seat_of(
-    learner: LearnerRuntime, assignment: Assignment, batch_rows: int, num_ahead: int
+    learner: LearnerRuntime, assignment: Assignment, batch_samples: int, num_ahead: int
 ) -> StreamSeat:
     """For a stream of which a batch takes so many rows, and whose reader is some batches ahead."""
     run, terms = learner.heard, learner.terms
@@ -115,11 +115,11 @@ def seat_of(
     # An earlier run, or one machine's checkpoint, may have read the first batches.
     num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
     num_ahead += MARGIN_STEPS * assignment.accumulation
-    margin = num_ahead * batch_rows * (num_seats + len(run.added_at))
-    return StreamSeat(run, num_seats, run.stream_row or num_read * batch_rows, margin)
+    margin = num_ahead * batch_samples * (num_seats + len(run.added_at))
+    return StreamSeat(run, num_seats, run.stream_row or num_read * batch_samples, margin)
 
 
-class OwnRowsFirst(IterableDataset[Any]):
+class SeatOrderedStream(IterableDataset[Any]):
     """A stream in this site's order. Its attributes, such as `set_epoch`, are the stream's."""
 
     def __init__(self, stream: Any, seat: StreamSeat, first_epoch: int) -> None:
@@ -128,8 +128,8 @@ class OwnRowsFirst(IterableDataset[Any]):
             self.set_epoch(0)
 
     def __iter__(self) -> Iterator[Any]:
-        rows: Iterator[Any] = self._seat.rows_of(self._stream)
-        return rows
+        samples: Iterator[Any] = self._seat.samples_of(self._stream)
+        return samples
 
     def __len__(self) -> int:
         return len(self._stream)  # raises TypeError if it has none, which is how callers find out
@@ -150,7 +150,7 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, life: int) -> None:
     if type(owner.dataset).__name__ == "IterableDatasetShard":  # it deals rows to the processes
         owner = owner.dataset
     stream, first_epoch = owner.dataset, 0
-    if isinstance(stream, OwnRowsFirst):  # from an earlier training
+    if isinstance(stream, SeatOrderedStream):  # from an earlier training
         stream = vars(stream)["_stream"]
     if seat.skip > MOST_SKIPPED and hasattr(stream, "set_epoch"):
         log.warning(RESHUFFLED, seat.skip)
@@ -159,4 +159,6 @@ def divide_stream(loader: DataLoader[Any], seat: StreamSeat, life: int) -> None:
         log.info("skipping %d rows of the stream, which the run has read", seat.skip)
     if loader.num_workers:
         seat.shared.share_memory_()  # type: ignore[no-untyped-call]
-    vars(owner)["dataset"] = OwnRowsFirst(stream, seat, first_epoch)  # DataLoader forbids assigning
+    vars(owner)["dataset"] = SeatOrderedStream(
+        stream, seat, first_epoch
+    )  # DataLoader forbids assigning

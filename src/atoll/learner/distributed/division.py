@@ -140,10 +140,10 @@ class Division:
         self.layout, self.boxes = layout, boxes
         teams = {spec.name: _teams(spec.name, spec.shape, boxes) for spec in layout.tensors}
         self.teams = sorted({team for by_box in teams.values() for team in by_box.values()})
-        self.slices = [self._deal(tiles, teams) for tiles in layout.tiles]
+        self.slices = [self._assign_owners(tiles, teams) for tiles in layout.tiles]
         """For each tile of each fragment, the slices of all processes."""
 
-    def _deal(
+    def _assign_owners(
         self, tiles: Sequence[Tile], teams: Mapping[str, Mapping[Box, Team]]
     ) -> list[list[Slice]]:
         held, totals = [], Counter[Team]()
@@ -159,9 +159,9 @@ class Division:
         for number, span, start, stop, team in held:
             share, at = ceil_div(totals[team], len(team)), start
             while at < stop:
-                turn, num_has = divmod(dealt[team], share)
-                numel = min(stop - at, round_up(share - num_has, ALIGN))
-                found[number].append(Slice(span, at, at + numel, team[turn], team))
+                member, num_dealt = divmod(dealt[team], share)
+                numel = min(stop - at, round_up(share - num_dealt, ALIGN))
+                found[number].append(Slice(span, at, at + numel, team[member], team))
                 at, dealt[team] = at + numel, dealt[team] + numel
         return found
 

@@ -62,16 +62,16 @@ class Lifeline:
         if self._is_closed.is_set():
             return
         self._is_closed.set()
-        self._hang_up(GOODBYE if says_goodbye else b"")
+        self._disconnect(GOODBYE if says_goodbye else b"")
         if self._thread.is_alive():
             self._thread.join()
         for connection in self._peers:
             connection.close()
 
-    def _hang_up(self, last_word: bytes) -> None:
+    def _disconnect(self, message: bytes) -> None:
         for connection in self._peers:
             with suppress(OSError):
-                connection.sendall(last_word)
+                connection.sendall(message)
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)  # this also wakes `_watch`
 
@@ -83,9 +83,9 @@ class Lifeline:
         with ExitStack() as stack:
             server = ranks.agreed(lambda: self._listen(stack) if ranks.is_first else None)
             host, port = ranks.exchange(server.getsockname()[:2] if server else None)[0]
-            own_end = ranks.agreed(lambda: None if server else self._call(host, port))
-            callers = {tuple(end): rank for rank, end in enumerate(ranks.exchange(own_end)) if end}
-            ranks.agreed(lambda: self._answer(server, callers) if server else None)
+            own_end = ranks.agreed(lambda: None if server else self._connect_to_first(host, port))
+            expected = {tuple(end): rank for rank, end in enumerate(ranks.exchange(own_end)) if end}
+            ranks.agreed(lambda: self._accept_peers(server, expected) if server else None)
 
     def _listen(self, stack: ExitStack) -> socket.socket:
         address = self._ranks.address
@@ -97,27 +97,27 @@ class Lifeline:
         server.settimeout(CONNECT_S)
         return stack.enter_context(server)
 
-    def _call(self, host: str, port: int) -> tuple[object, ...]:
+    def _connect_to_first(self, host: str, port: int) -> tuple[object, ...]:
         """Returns the address and the port of this end."""
         try:
             connection = socket.create_connection((host, port), CONNECT_S)
         except OSError as error:
             raise JoinError(f"can't connect to {host}:{port}: {error}") from error
-        self._keep(connection, 0)
+        self._add_peer(connection, 0)
         return tuple(connection.getsockname()[:2])
 
-    def _answer(self, server: socket.socket, callers: dict[tuple[object, ...], int]) -> None:
-        while len(self._peers) < len(callers):
+    def _accept_peers(self, server: socket.socket, expected: dict[tuple[object, ...], int]) -> None:
+        while len(self._peers) < len(expected):
             try:
-                connection, caller = server.accept()
+                connection, address = server.accept()
             except OSError as error:
                 raise JoinError(f"not all processes have connected: {error}") from error
-            if caller[:2] in callers:
-                self._keep(connection, callers[caller[:2]])
+            if address[:2] in expected:
+                self._add_peer(connection, expected[address[:2]])
             else:  # a stranger could otherwise end the job by hanging up
                 connection.close()
 
-    def _keep(self, connection: socket.socket, rank: int) -> None:
+    def _add_peer(self, connection: socket.socket, rank: int) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in KEEPALIVE.items():
             if hasattr(socket, option):
@@ -128,16 +128,16 @@ class Lifeline:
     # ------------------------------------------------------------ watching, in a thread
 
     def _watch(self) -> None:
-        dead = self._await_death()
+        dead = self._wait_for_dead_peer()
         if dead is None or self._is_closed.is_set():
             return
-        self._hang_up(b"")  # if this is the first process, that tells all others
+        self._disconnect(b"")  # if this is the first process, that tells all others
         if not self._is_closed.wait(GRACE_S):
             text = "process %d has lost process %d, and is stuck: exiting, so the site can restart"
             log.error(text, self._ranks.rank, dead)
             os._exit(1)
 
-    def _await_death(self) -> int | None:
+    def _wait_for_dead_peer(self) -> int | None:
         """The rank whose connection has broken. None if all have said goodbye."""
         with selectors.DefaultSelector() as selector:
             for connection, rank in self._peers.items():
@@ -145,13 +145,13 @@ class Lifeline:
             while selector.get_map():
                 for key, _ in selector.select():
                     connection, rank = key.data
-                    if _last_word(connection) != GOODBYE:
+                    if _read_message(connection) != GOODBYE:
                         return int(rank)
                     selector.unregister(connection)
         return None
 
 
-def _last_word(connection: socket.socket) -> bytes:
+def _read_message(connection: socket.socket) -> bytes:
     try:
         return connection.recv(len(GOODBYE))
     except OSError:

@@ -59,13 +59,13 @@ class ModelAccess:
         self.layout, self.tensors, self.division = division.layout, weights, division
         self._ranks = ranks
         fragments = range(division.layout.num_fragments)
-        self._copied = [
+        self._held_slices = [
             [part for part in division.of_fragment(at) if ranks.rank in part.team]
             for at in fragments
         ]
         """Each fragment's slices of which this process has a copy."""
         self.slices = [
-            [part for part in copied if part.owner == ranks.rank] for copied in self._copied
+            [part for part in held if part.owner == ranks.rank] for held in self._held_slices
         ]
         """Those that it owns."""
         self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
@@ -83,7 +83,7 @@ class ModelAccess:
         self.num_held = numels.total()
         self.num_buffers = num_buffers(self.buffer_bytes, self.num_held)
         """How many are on the device."""
-        self._aside: list[Staging] = []
+        self._backup: list[Staging] = []
         """For each fragment, where `showing` keeps the model's own values."""
         self._num_showing = 0
         self._free: list[FragmentBuffer] = []
@@ -111,7 +111,7 @@ class ModelAccess:
             self._free.append(FragmentBuffer(raw, is_for_installs=not has_gpu))
         if self.side is not None:
             self.side.wait_stream(training_stream(self.device))
-        self._aside = self._new_aside()
+        self._backup = self._new_backup()
 
     def _zeros(self, device: torch.device, pins: bool) -> Tensor:
         """Memory for a buffer. Without the zeros, the OS would allocate its pages during a step."""
@@ -126,16 +126,16 @@ class ModelAccess:
             ) from error
 
     @torch.inference_mode(False)  # or nothing could be copied there outside that mode
-    def _new_aside(self) -> list[Staging]:
-        aside = []
+    def _new_backup(self) -> list[Staging]:
+        backup = []
         for fragment, num_bytes in enumerate(self.own_bytes):
             raw = private_floats(num_bytes // 4).zero_().view(torch.uint8)
-            aside.append(self.staging(FragmentBuffer(raw, is_for_installs=False), fragment))
-        return aside
+            backup.append(self.staging(FragmentBuffer(raw, is_for_installs=False), fragment))
+        return backup
 
     def release(self) -> None:
         """The learner has left: free the reserved memory, because another one may join."""
-        self._aside = []
+        self._backup = []
 
     # ------------------------------------------------------------ in any thread
 
@@ -201,7 +201,7 @@ class ModelAccess:
                 values = self.staging(install.buffer, install.fragment).items()
                 self._write(install.fragment, values, install.adds)
         if installs:
-            self._changed(install.fragment for install in installs)
+            self._after_write(install.fragment for install in installs)
         for device, side in self._sides.items():
             side.wait_stream(training_stream(device))
         for cut in cuts:
@@ -234,7 +234,7 @@ class ModelAccess:
 
     def _write(self, fragment: int, values: Iterable[tuple[Slice, Tensor]], adds: bool) -> None:
         """Write this process's slices, and exchange them with those that have the same box."""
-        tensors = {part.name: self._tensor(part.name) for part in self._copied[fragment]}
+        tensors = {part.name: self._tensor(part.name) for part in self._held_slices[fragment]}
         flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
         for part, value in values:
             target = flats[part.name][part.start : part.stop]
@@ -242,9 +242,11 @@ class ModelAccess:
                 target.add_(value.to(target.device))
             else:
                 target.copy_(value)
-        for part in self._copied[fragment]:
+        for part in self._held_slices[fragment]:
             if len(part.team) > 1:
-                self._ranks.spread(flats[part.name][part.start : part.stop], part.owner, part.team)
+                self._ranks.broadcast(
+                    flats[part.name][part.start : part.stop], part.owner, part.team
+                )
         for name, tensor in tensors.items():
             if not tensor.is_contiguous():  # then `reshape` may have made a copy
                 tensor.copy_(flats[name].view(tensor.shape))
@@ -261,7 +263,7 @@ class ModelAccess:
             {piece.name for at in fragments for piece in self.layout.fragments[at].pieces}
         )
 
-    def _changed(self, fragments: Iterable[int]) -> None:
+    def _after_write(self, fragments: Iterable[int]) -> None:
         self.tensors.changed(self.names_in(fragments), self.division.boxes)
 
     @contextmanager
@@ -272,10 +274,10 @@ class ModelAccess:
         A second block may begin inside the first, and outlast it. Then the model has its own values
         in between, and ends with those that were shown (`trainers.close_with_merged_model`).
         """
-        aside = self._aside = self._aside or self._new_aside()
+        backup = self._backup = self._backup or self._new_backup()
         is_first = self._num_showing == 0
         if is_first:
-            for staging in aside:
+            for staging in backup:
                 for part, target in staging.items():
                     target.copy_(self._values(part))
             self._show(shard.slices)
@@ -287,10 +289,10 @@ class ModelAccess:
         finally:
             self._num_showing -= 1
             is_last = self._num_showing == 0
-            if is_last and self._ranks.meet(has_failed):
-                self._show(lambda fragment: aside[fragment].items())
-            elif is_first and not is_last and self._ranks.meet(has_failed):
-                self._show(lambda fragment: self._swapped(aside[fragment]))
+            if is_last and self._ranks.barrier(has_failed):
+                self._show(lambda fragment: backup[fragment].items())
+            elif is_first and not is_last and self._ranks.barrier(has_failed):
+                self._show(lambda fragment: self._swapped(backup[fragment]))
 
     @torch.no_grad()
     def _show(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
@@ -298,11 +300,11 @@ class ModelAccess:
         self.before_writing()
         for fragment in fragments:
             self._write(fragment, values_of(fragment), adds=False)
-        self._changed(fragments)
+        self._after_write(fragments)
 
-    def _swapped(self, aside: Staging) -> Iterator[tuple[Slice, Tensor]]:
+    def _swapped(self, backup: Staging) -> Iterator[tuple[Slice, Tensor]]:
         """The values that were set aside. The model's take their place, one slice at a time."""
-        for part, memory in aside.items():
+        for part, memory in backup.items():
             earlier = memory.clone()
             memory.copy_(self._values(part))
             yield part, earlier

@@ -14,7 +14,7 @@ from atoll.learner.driver import Crossed, LearnerDriver, StepReport
 
 UNREACHABLE_S = 5.0
 """How long a leaving learner waits for a syncer that can't be reached."""
-NAP_S = 0.5
+POLL_S = 0.5
 
 log = logging.getLogger("atoll.learner")
 
@@ -52,18 +52,18 @@ class OneProcess:
         done = self.operations.carry_out(num_ready) if num_ready else ()
         self.channel.inbox.put(Crossed(report, done))
 
-    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
+    def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
         """Wait until `is_there()` is true, the run is over, or the time runs out."""
         until_s = time.monotonic() + limit_s
-        while not is_there() and self.channel.over is None and time.monotonic() < until_s:
-            self.channel.wake.wait(NAP_S)
+        while not condition() and self.channel.over is None and time.monotonic() < until_s:
+            self.channel.wake.wait(POLL_S)
             self.channel.wake.clear()
 
     def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
         """Do the operations without training, until `is_over()`."""
         self.cross(report)
         while not is_over():
-            self._wait_and_cross(report, NAP_S)
+            self._wait_and_cross(report, POLL_S)
 
     def wait_until_joined(self, limit_s: float) -> str:
         """Install versions until every fragment is present. Returns the reason on failure.
@@ -83,7 +83,7 @@ class OneProcess:
         """The run has ended: install the final model."""
         self.driver.order_final_model()
         while not self.operations.is_idle and self.channel.cause is None:
-            self._wait_and_cross(report, NAP_S)
+            self._wait_and_cross(report, POLL_S)
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work. Don't wait long if the syncer can't be reached."""
@@ -95,7 +95,7 @@ class OneProcess:
         if channel.over is None:
             text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
             log.info(text, self.driver.name, limit_s)
-        until_s = time.monotonic() + limit_s + NAP_S
+        until_s = time.monotonic() + limit_s + POLL_S
         give_up_at_s = math.inf
         while channel.over is None and channel.cause is None:
             now_s = time.monotonic()
@@ -119,7 +119,7 @@ class OneProcess:
         self.operations.stop(limit_s)
 
     def _wait_and_cross(self, report: StepReport, left_s: float) -> None:
-        self.channel.wake.wait(min(left_s, NAP_S))
+        self.channel.wake.wait(min(left_s, POLL_S))
         self.channel.wake.clear()
         if self.operations.ready:
             self.cross(report)

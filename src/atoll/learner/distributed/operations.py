@@ -52,7 +52,7 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN
 from atoll.threads import new_thread
 
-NAP_S, SHORT_NAP_S = 0.5, 0.01
+POLL_S, SHORT_POLL_S = 0.5, 0.01
 
 log = logging.getLogger("atoll.learner")
 
@@ -168,18 +168,20 @@ class Operations:
         """The installed version of each fragment."""
         self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
         """Processor time, by stage."""
-        self._theirs: dict[int, list[list[Portion]]] = {}
+        self._peer_portions: dict[int, list[list[Portion]]] = {}
         """In the first process: the portions of all others, by rank."""
         if ranks.is_first:
-            self._theirs = {rank: model.division.portions(rank) for rank in range(1, ranks.size)}
-        self._open: set[Operation] = set()
+            self._peer_portions = {
+                rank: model.division.portions(rank) for rank in range(1, ranks.size)
+            }
+        self._pending: set[Operation] = set()
         self._before_boundary: set[_CutTask | _InstallTask] = set()
         self._ordered = queue.SimpleQueue[Operation | None]()
-        self._done = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
+        self._after_boundary = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
         """Taken while a fragment's shard is behind an install that has been prepared."""
         self._stopped = False
-        prepare = self._hand_out if ranks.is_first else self._receive
+        prepare = self._distribute if ranks.is_first else self._receive
         self._threads = [
             new_thread("before", partial(self._run, prepare), on_crash=self._crashed),
             new_thread("after", partial(self._run, self._finish), on_crash=self._crashed),
@@ -194,7 +196,7 @@ class Operations:
         """Stop the threads."""
         self._stopped = True
         self._ordered.put(None)
-        self._done.put(None)
+        self._after_boundary.put(None)
         self.model.stop()
         for thread in self._threads:
             if thread.is_alive():
@@ -203,13 +205,13 @@ class Operations:
 
     def order(self, operation: Operation) -> None:
         """In any thread of the first process: order an operation."""
-        self._open.add(operation)
+        self._pending.add(operation)
         self._ordered.put(operation)
 
     @property
     def is_idle(self) -> bool:
         """In the first process: whether every operation has been carried out."""
-        return not self._open
+        return not self._pending
 
     def _run(self, work: Callable[[], None]) -> None:
         with torch.no_grad(), on_stream(self.model.side):
@@ -217,7 +219,7 @@ class Operations:
 
     def _crashed(self, error: Exception) -> None:
         """Have the training thread raise the error, unless it only comes from shutting down."""
-        if not self._stopped and self._ranks.is_at_work:
+        if not self._stopped and self._ranks.is_initialized:
             trace = None if isinstance(error, LinkError) else error
             log.error("can't cut or install any more: %s", error, exc_info=trace)
             self._on_crash(error)
@@ -230,7 +232,7 @@ class Operations:
 
     # ------------------------------------------------------------ before
 
-    def _hand_out(self) -> None:
+    def _distribute(self) -> None:
         """In the first process: give every process its part of each operation."""
         while not self._stopped:
             operation = self._ordered.get()
@@ -242,16 +244,16 @@ class Operations:
                     self._send_to_all(header)
                     self._prepare_cut(header, operation)
                 case InstallOperation():
-                    self._hand_out_install(operation)
+                    self._distribute_install(operation)
             del operation  # don't hold its memory while waiting
         self._send_to_all(None)
 
     def _send_to_all(self, header: CutHeader | None) -> None:
-        for rank in self._theirs:
+        for rank in self._peer_portions:
             with self._timed("hand out"):
                 self._ranks.send(header, (), rank)
 
-    def _hand_out_install(self, operation: InstallOperation) -> None:
+    def _distribute_install(self, operation: InstallOperation) -> None:
         header = InstallHeader(
             fragment=operation.fragment,
             rule=operation.rule,
@@ -260,7 +262,7 @@ class Operations:
             scale=operation.scale,
             saves=self.saved.is_due(operation.fragment),
         )
-        for rank in self._theirs:
+        for rank in self._peer_portions:
             with self._timed("hand out"):
                 self._send_install(header, operation, rank)
         own = [
@@ -273,7 +275,7 @@ class Operations:
         self._prepare_install(header, operation, own)
 
     def _send_install(self, header: InstallHeader, operation: InstallOperation, rank: int) -> None:
-        portions = self._theirs[rank][operation.fragment]
+        portions = self._peer_portions[rank][operation.fragment]
         files = [_files_of(operation, portion) for portion in portions]
         codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
         blocks = (  # views, unless the process has columns
@@ -309,16 +311,16 @@ class Operations:
     def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
         file = TileFile.empty(codec, portion.size)
         for array in by_block(file):
-            self._ranks.fill(array, rank)
+            self._ranks.receive_into(array, rank)
         return file
 
     def _prepare_cut(self, header: CutHeader, operation: CutOperation | None) -> None:
         if header.of_shard:
             # All processes have to finish their tasks in the same order.
             while self._before_boundary and not self._stopped:
-                time.sleep(SHORT_NAP_S)
-            self._open.discard(operation)
-            self._done.put(_CutTask(header, operation, None))
+                time.sleep(SHORT_POLL_S)
+            self._pending.discard(operation)
+            self._after_boundary.put(_CutTask(header, operation, None))
             return
         buffer = self.model.take_buffer(for_install=False)
         if buffer is not None:
@@ -330,7 +332,7 @@ class Operations:
         fragment = header.fragment
         # An install is computed from the shard, which must have caught up with the previous one.
         while not self._stopped:
-            if self._is_current[fragment].acquire(timeout=NAP_S):
+            if self._is_current[fragment].acquire(timeout=POLL_S):
                 break
         buffer = self.model.take_buffer(for_install=True)
         if buffer is None:
@@ -369,27 +371,27 @@ class Operations:
         for install in installs:
             install.events = events
             self.versions[install.header.fragment] = install.header.version
-            self._done.put(install)
+            self._after_boundary.put(install)
         for cut in cuts:
             cut.events = events
-            self._done.put(cut)
+            self._after_boundary.put(cut)
         self._before_boundary.difference_update(taken)
         done: list[Operation] = [task.operation for task in taken if task.operation is not None]
-        self._open.difference_update(done)
+        self._pending.difference_update(done)
         return done
 
     def settle(self) -> None:
         """Wait until the shard has caught up with the last boundary."""
-        is_through = threading.Event()
-        self._done.put(is_through)
-        while self._threads[-1].is_alive() and not is_through.wait(NAP_S):
+        has_caught_up = threading.Event()
+        self._after_boundary.put(has_caught_up)
+        while self._threads[-1].is_alive() and not has_caught_up.wait(POLL_S):
             pass
 
     # ------------------------------------------------------------ after
 
     def _finish(self) -> None:
         while True:
-            task = self._done.get()
+            task = self._after_boundary.get()
             match task:
                 case None:
                     return
@@ -410,7 +412,7 @@ class Operations:
         wait_for(task.events)
         self.model.give_back(task.buffer)
         if task.operation is not None:
-            results = [self._ranks.receive(OperationResult, rank) for rank in self._theirs]
+            results = [self._ranks.receive(OperationResult, rank) for rank in self._peer_portions]
             task.operation.update.note_checksum(
                 checksum + sum(result.checksum for result in results)
             )
@@ -446,13 +448,13 @@ class Operations:
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
         for portion, encoded in zip(self.shard.portions[operation.fragment], own, strict=False):
             found[portion.tile.number].append((portion, encoded))
-        for rank, portions in self._theirs.items():
+        for rank, portions in self._peer_portions.items():
             result = self._ranks.receive(OperationResult, rank)
             not_finite = not_finite or result.not_finite
             for portion, codec in zip(portions[operation.fragment], result.files, strict=False):
                 file = self._receive_file(codec, portion, rank)
                 shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
-                self._ranks.fill(shared, rank)
+                self._ranks.receive_into(shared, rank)
                 found[portion.tile.number].append((portion, Encoded(file, shared)))
         if not_finite:
             operation.files.set_exception(NotFiniteError(not_finite))

@@ -2,7 +2,7 @@
 
 Atoll's own messages use gloo groups of their own and host memory, so they never wait for a device.
 At each boundary, every process sends one row of status values. The rows are gathered during the
-next step, and read after it. Only `spread` uses the training's collectives, between two steps.
+next step, and read after it. Only `broadcast` uses the training's collectives, between two steps.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from atoll.threads import log_crash, new_thread
 FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log a warning after waiting this long for other processes."""
-LEAST_PATIENCE_S = 600.0
+MIN_TIMEOUT_S = 600.0
 """One process may save or evaluate alone for this long, or for the training's own timeout."""
 POLL_S = 0.02
-FAILED_PATIENCE_S = 10.0
+AFTER_FAILURE_TIMEOUT_S = 10.0
 """How long a process whose loop has raised waits to see whether the others' have too."""
 EVERY_PROCESS = (
     "every process of a site has to call join(), call step() once after each optimizer step, "
@@ -53,14 +53,14 @@ log = logging.getLogger("atoll.learner")
 T = TypeVar("T")
 
 
-class Row(NamedTuple):
+class Status(NamedTuple):
     """What a process sends at a boundary. From `stop` on, only the first process's fields count,
     unless a thread of another has crashed.
     """
 
-    ready: int = 0
+    num_ready: int = 0
     """How many operations it has done or is ready to do, in total."""
-    trained: int = 0
+    num_steps: int = 0
     """How many steps its optimizer has taken."""
     tokens: int = 0
     leaves_within_s: float = math.inf
@@ -82,29 +82,29 @@ class Row(NamedTuple):
     def pack(self, into: memoryview) -> None:
         """Write the row in a fixed-size format."""
         text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
-        _ROW.pack_into(into, 0, *self[:-2], self.code.encode(), text)
+        _STATUS.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
 
-_ROW = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
+_STATUS = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
 
 
 class Alone:
     """The interface of `Ranks` for a learner with a single process."""
 
-    rank, size, is_first, is_at_work = 0, 1, True, True
+    rank, size, is_first, is_initialized = 0, 1, True, True
 
-    def meet(self, has_failed: bool) -> bool:
+    def barrier(self, has_failed: bool) -> bool:
         """There is nobody to wait for."""
         return True
 
-    def _nobody(self, *_: object) -> NoReturn:
+    def _never_called(self, *_: object) -> NoReturn:
         raise AssertionError("there is no other process")
 
-    send = receive = fill = spread = _nobody
+    send = receive = receive_into = broadcast = _never_called
 
-    def exchange(self, plain: Any) -> list[Any]:
+    def exchange(self, value: Any) -> list[Any]:
         """A list with only this process's value."""
-        return [plain]
+        return [value]
 
     def agreed(self, work: Callable[[], T]) -> T:
         """Run the function. Raises JoinError if it fails."""
@@ -121,13 +121,13 @@ class Ranks:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
         """Whether this process runs the driver."""
-        self._turn = 0
+        self._num_gathers = 0
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
         while isinstance(store, PrefixStore):
             store = store.underlying_store
         # `init_process_group` gives its timeout to the store too.
-        self.patience_s = max(LEAST_PATIENCE_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
+        self.patience_s = max(MIN_TIMEOUT_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
         """How long to wait for the others at a boundary."""
         has_waited = threading.Event()
 
@@ -139,8 +139,8 @@ class Ranks:
         try:
             self.address = self._find_address(getattr(store, "host", ""), join_s)
             """Where the other processes reach this one."""
-            self._meetings = self._gloo_group(timeout=timedelta(seconds=join_s))
-            dist.barrier(self._meetings)
+            self._barrier_group = self._gloo_group(timeout=timedelta(seconds=join_s))
+            dist.barrier(self._barrier_group)
         except RuntimeError as error:
             why = str(error).partition("\n")[0]
             raise JoinError(
@@ -152,20 +152,20 @@ class Ranks:
             ) from error
         finally:
             has_waited.set()
-        self.steps, self._outward, self._inward = (
+        self._status_group, self._from_first_group, self._to_first_group = (
             self._gloo_group(timeout=FOREVER) for _ in range(3)
         )
-        self._teams: dict[tuple[tuple[int, ...], bool], Any] = {}
+        self._team_groups: dict[tuple[tuple[int, ...], bool], Any] = {}
         self.num_bytes = [0, 0]
         """How many bytes of tensors this process has sent and received in the background."""
-        self._mine = torch.empty(_ROW.size, dtype=torch.uint8, device=HOST)
-        self._rows = [torch.empty_like(self._mine) for _ in range(self.size)]
-        self._views = [byte_view(row) for row in (self._mine, *self._rows)]
+        self._own_status = torch.empty(_STATUS.size, dtype=torch.uint8, device=HOST)
+        self._statuses = [torch.empty_like(self._own_status) for _ in range(self.size)]
+        self._views = [byte_view(status) for status in (self._own_status, *self._statuses)]
         self._work: dist.Work | None = None
 
     def _find_address(self, first_node: str, limit_s: float) -> str:
         """Wait for all processes. Each writes its address to the store, to say that it is there."""
-        keys = [f"{self._turn}/{rank}" for rank in range(self.size)]
+        keys = [f"{self._num_gathers}/{rank}" for rank in range(self.size)]
         own, until_s = address_towards(first_node), time.monotonic() + limit_s
         self._store.set(keys[self.rank], own)
         while not self._store.check(keys):  # `wait` would keep `_who_is_late` from using the store
@@ -180,14 +180,14 @@ class Ranks:
 
     # ------------------------------------------------------------ at boundaries
 
-    def start_gather(self, row: Row) -> None:
+    def start_gather(self, status: Status) -> None:
         """Start gathering the rows of all processes, without waiting."""
-        self._turn += 1
-        row.pack(self._views[0])
+        self._num_gathers += 1
+        status.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
-        self._work = self.steps.allgather([self._rows], [self._mine])
+        self._work = self._status_group.allgather([self._statuses], [self._own_status])
 
-    def finish_gather(self) -> list[Row]:
+    def finish_gather(self) -> list[Status]:
         """The rows from the previous boundary, if there was one. Waits for slower processes."""
         work, self._work = self._work, None
         if work is None:
@@ -195,8 +195,10 @@ class Ranks:
         if not work.is_completed():
             self._wait(work)
         work.wait()
-        rows = [_ROW.unpack(view) for view in self._views[1:]]
-        return [Row._make((*figures, _text(code), _text(text))) for *figures, code, text in rows]
+        statuses = [_STATUS.unpack(view) for view in self._views[1:]]
+        return [
+            Status._make((*numbers, _text(code), _text(text))) for *numbers, code, text in statuses
+        ]
 
     def _wait(self, work: dist.Work) -> None:
         for limit_s in (min(WARN_S, self.patience_s), self.patience_s):
@@ -207,44 +209,48 @@ class Ranks:
                     with explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
-                    self._store.set(f"{self._turn}/{self.rank}", self.address)
+                    self._store.set(f"{self._num_gathers}/{self.rank}", self.address)
                     time.sleep(1.0)  # let the others report that they are waiting too
                     log.warning("%s", self._who_is_late())
             else:
                 return
         raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
-    def meet(self, has_failed: bool) -> bool:
+    def barrier(self, has_failed: bool) -> bool:
         """Wait for the others before using the training's collectives. If this process `has_failed`
         alone, they never come: then it returns False, so that the process can end with its error.
         """
-        if not self.is_at_work:
+        if not self.is_initialized:
             return False
         options = BarrierOptions()
         options.device, options.timeout = HOST, FOREVER
-        work = self._meetings.barrier(options)
+        work = self._barrier_group.barrier(options)
         if not has_failed:
             self._wait(work)
             return True
         with suppress(RuntimeError):
-            return bool(work.wait(timedelta(seconds=FAILED_PATIENCE_S)))
+            return bool(work.wait(timedelta(seconds=AFTER_FAILURE_TIMEOUT_S)))
         return False
 
-    def spread(self, values: Tensor, owner: int, team: tuple[int, ...]) -> None:
+    def broadcast(self, values: Tensor, owner: int, team: tuple[int, ...]) -> None:
         """Broadcast values within a team. On a GPU, this only queues the work."""
         with explain_lost_connection():
-            dist.broadcast(values, owner, group=self._teams[team, values.is_cpu])
+            dist.broadcast(values, owner, group=self._team_groups[team, values.is_cpu])
 
     @property
-    def is_at_work(self) -> bool:
+    def is_initialized(self) -> bool:
         """False once the script has destroyed the process groups, as many do on exit."""
         return dist.is_initialized()
 
     def _who_is_late(self) -> str:
         """A sentence that names the late processes. Those on time have set a key in the store."""
         try:
-            there = [self._store.check([f"{self._turn}/{rank}"]) for rank in range(self.size)]
-            missing = ", ".join(str(rank) for rank, is_here in enumerate(there) if not is_here)
+            have_arrived = [
+                self._store.check([f"{self._num_gathers}/{rank}"]) for rank in range(self.size)
+            ]
+            missing = ", ".join(
+                str(rank) for rank, is_here in enumerate(have_arrived) if not is_here
+            )
         except RuntimeError:  # the process that hosts the store has died
             missing = ""
         who = f"process {missing}" if missing else "another process"
@@ -255,16 +261,16 @@ class Ranks:
 
     # ------------------------------------------------------------ while joining
 
-    def exchange(self, plain: Any) -> list[Any]:
+    def exchange(self, value: Any) -> list[Any]:
         """Gather a value from every process, as JSON. Blocks until all have sent theirs."""
-        body = torch.frombuffer(bytearray(json.dumps(plain).encode()), dtype=torch.uint8)
+        body = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
         sizes = [torch.empty(1, dtype=torch.int64, device=HOST) for _ in range(self.size)]
-        dist.all_gather(sizes, torch.tensor([body.numel()], device=HOST), group=self.steps)
+        dist.all_gather(sizes, torch.tensor([body.numel()], device=HOST), group=self._status_group)
         lengths = [int(size) for size in sizes]
         padded = torch.zeros(max(lengths), dtype=torch.uint8, device=HOST)
         padded[: body.numel()] = body
         bodies = [torch.empty_like(padded) for _ in range(self.size)]
-        dist.all_gather(bodies, padded, group=self.steps)
+        dist.all_gather(bodies, padded, group=self._status_group)
         return [
             json.loads(bytes(byte_view(received[:length])))
             for received, length in zip(bodies, lengths, strict=True)
@@ -272,38 +278,38 @@ class Ranks:
 
     def agreed(self, work: Callable[[], T]) -> T:
         """Run the function in every process. If one fails, all raise its error."""
-        mine = ("", False)
+        own_error = ("", False)
         try:
             done = work()
         except (LinkError, ValueError) as error:
             # As in a single process, a ValueError is a mistake in the model or the script.
-            may_pass = isinstance(error, LinkError) and error.retryable
-            mine = (str(error) or type(error).__name__, may_pass)
-        said, retryable = zip(*self.exchange(mine), strict=True)
-        if any(said):
-            rank = next(rank for rank, text in enumerate(said) if text)
-            at = "" if len(set(said)) == 1 or rank == 0 else f"process {rank}: "
-            raise JoinError(f"{at}{said[rank]}", retryable[rank])
+            is_retryable = isinstance(error, LinkError) and error.retryable
+            own_error = (str(error) or type(error).__name__, is_retryable)
+        messages, retryable = zip(*self.exchange(own_error), strict=True)
+        if any(messages):
+            rank = next(rank for rank, text in enumerate(messages) if text)
+            at = "" if len(set(messages)) == 1 or rank == 0 else f"process {rank}: "
+            raise JoinError(f"{at}{messages[rank]}", retryable[rank])
         return done
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
-        """Find the groups for `spread`: the training's own, unless its meshes have none."""
+        """Find the groups for `broadcast`: the training's own, unless its meshes have none."""
         meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
         groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
         own = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
         known = {tuple(team) for of_rank in self.exchange(list(own)) for team in of_rank}
         for team in (team for team in teams if len(team) > 1):
             group = own.get(team) if team in known else dist.new_group(team)
-            self._teams[team, False] = self._teams[team, True] = group
+            self._team_groups[team, False] = self._team_groups[team, True] = group
             if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
-                self._teams[team, True] = self._gloo_group(ranks=team)
+                self._team_groups[team, True] = self._gloo_group(ranks=team)
 
     # ------------------------------------------------------------ in background threads
 
-    def send(self, plain: Any, tensors: Iterable[Tensor], to: int) -> None:
+    def send(self, value: Any, tensors: Iterable[Tensor], to: int) -> None:
         """Send a value as JSON, and then tensors. Waits until they are received."""
-        body = torch.frombuffer(bytearray(msgspec.json.encode(plain)), dtype=torch.uint8)
-        group = self._outward if self.is_first else self._inward
+        body = torch.frombuffer(bytearray(msgspec.json.encode(value)), dtype=torch.uint8)
+        group = self._from_first_group if self.is_first else self._to_first_group
         for tensor in chain((torch.tensor([body.numel()], device=HOST), body), tensors):
             if tensor.numel():
                 with explain_lost_connection():
@@ -311,18 +317,22 @@ class Ranks:
                 self.num_bytes[0] += tensor.nbytes
 
     def receive(self, kind: Any, source: int) -> Any:
-        """Receive the value of a `send`. Then call `fill` for each of its tensors."""
+        """Receive the value of a `send`. Then call `receive_into` for each of its tensors."""
         size = torch.empty(1, dtype=torch.int64, device=HOST)
-        self.fill(size, source)
+        self.receive_into(size, source)
         body = torch.empty(int(size), dtype=torch.uint8, device=HOST)
-        self.fill(body, source)
+        self.receive_into(body, source)
         return msgspec.json.decode(bytes(byte_view(body)), type=kind)
 
-    def fill(self, tensor: Tensor, source: int) -> None:
+    def receive_into(self, tensor: Tensor, source: int) -> None:
         """Receive a tensor into this memory. Waits as long as necessary."""
         if tensor.numel():
             with explain_lost_connection():
-                dist.recv(tensor, source, group=self._inward if self.is_first else self._outward)
+                dist.recv(
+                    tensor,
+                    source,
+                    group=self._to_first_group if self.is_first else self._from_first_group,
+                )
             self.num_bytes[1] += tensor.nbytes
 
 

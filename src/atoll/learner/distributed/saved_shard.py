@@ -74,13 +74,13 @@ def fragment_file(folder: Path, fragment: int) -> Path:
 def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
     """A file's values, and their version and digest. Raises one of `READ_ERRORS`."""
     with safe_open(path, "pt") as file:
-        said = file.metadata() or {}
-        if said.get("about") != about:
+        metadata = file.metadata() or {}
+        if metadata.get("about") != about:
             raise ValueError("it is from another run, or another number of processes")
         values = file.get_tensor("values")
-    if said["crc32"] != _crc(values, said["version"]):
+    if metadata["crc32"] != _crc(values, metadata["version"]):
         raise ValueError("it is damaged")
-    version, digest = json.loads(said["version"])
+    version, digest = json.loads(metadata["version"])
     return values, (version, digest)
 
 
@@ -125,7 +125,7 @@ class SavedShard:
         self._written: list[Version | None] = [None] * len(values)
         self._is_stopped = self._has_warned = False
         self.description: ShardDescription | None = None
-        self._wanted = queue.SimpleQueue[tuple[int, Version] | None]()
+        self._save_queue = queue.SimpleQueue[tuple[int, Version] | None]()
         self._thread = new_thread("shard", self._run, on_crash=log_crash)
 
     def load(self, fragment: int) -> tuple[int, str] | None:
@@ -159,11 +159,11 @@ class SavedShard:
         if saves and self._folder is not None:
             if self._thread.ident is None:
                 self._thread.start()
-            self._wanted.put((fragment, version))
+            self._save_queue.put((fragment, version))
 
     def stop(self, limit_s: float) -> None:
         """Finish the files that are due, if there is time."""
-        self._wanted.put(None)
+        self._save_queue.put(None)
         if self._thread.is_alive():
             self._thread.join(limit_s)
         self._is_stopped = True
@@ -184,39 +184,39 @@ class SavedShard:
 
     def _run(self) -> None:
         assert self._folder is not None
-        for fragment, version in iter(self._wanted.get, None):
+        for fragment, version in iter(self._save_queue.get, None):
             if self._is_stopped:
                 return
             self._save(self._folder, fragment, version)
 
     def _save(self, folder: Path, fragment: int, version: Version) -> None:
-        new = folder / "new"
+        temporary = folder / "new"
         try:
-            self._write(new, fragment, version)
+            self._write(temporary, fragment, version)
         except OSError as error:
             if not self._has_warned:
                 log.warning("a restart will download the whole model again: %s", error)
             self._has_warned = True
         finally:
             with suppress(OSError):
-                delete_file(new)
+                delete_file(temporary)
 
-    def _write(self, new: Path, fragment: int, version: Version) -> None:
+    def _write(self, temporary: Path, fragment: int, version: Version) -> None:
         if self._current[fragment] is not version:
             return
-        values, folder = self._values[fragment], new.parent
+        values, folder = self._values[fragment], temporary.parent
         folder.mkdir(parents=True, exist_ok=True)
         is_described = any(self._written) and (folder / DESCRIPTION).exists()
         if self.description is not None and not is_described:
             write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())
         text = json.dumps([version.version, version.digest])
-        said = {"about": self._about, "version": text, "crc32": _crc(values, text)}
-        said["share_done"] = str(self._share_done())
+        metadata = {"about": self._about, "version": text, "crc32": _crc(values, text)}
+        metadata["share_done"] = str(self._share_done())
         if shutil.disk_usage(folder).free < values.nbytes + LEFT_FREE_BYTES:
             raise OSError(f"{folder} would leave less than {LEFT_FREE_BYTES >> 20} MiB free")
-        with new.open("wb") as file:
-            file.write(_header(values, said))
+        with temporary.open("wb") as file:
+            file.write(_header(values, metadata))
             file.write(byte_view(values))
         if self._current[fragment] is version:  # otherwise it changed while we read it
-            new.replace(fragment_file(folder, fragment))
+            temporary.replace(fragment_file(folder, fragment))
             self._written[fragment] = version

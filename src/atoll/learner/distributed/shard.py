@@ -61,11 +61,11 @@ class NotFiniteError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class _Overlap:
-    """A slice's values in one window: `there` in the slice, and `here` in the window."""
+    """A slice's values in one window: `in_slice` in the slice, and `in_window` in the window."""
 
-    of: Slice
-    there: slice
-    here: slice | Tensor
+    part: Slice
+    in_slice: slice
+    in_window: slice | Tensor
 
 
 class _Window(NamedTuple):
@@ -78,8 +78,8 @@ class _Window(NamedTuple):
     @property
     def is_one_slice(self) -> bool:
         """Whether one slice has all its values, as is usual. Then they needn't be copied."""
-        there = self.overlaps[0].there
-        return bool(there.stop - there.start == self.at.stop - self.at.start)
+        in_slice = self.overlaps[0].in_slice
+        return bool(in_slice.stop - in_slice.start == self.at.stop - self.at.start)
 
 
 class ModelShard:
@@ -130,7 +130,7 @@ class ModelShard:
                 names = (
                     placed.slice.name
                     for placed in portion.placed
-                    if copied and _is_bad(copied[placed.slice])
+                    if copied and _has_non_finite(copied[placed.slice])
                 )
                 raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
             found.append(Encoded(file, shared))
@@ -170,7 +170,7 @@ class ModelShard:
             for at, _, overlaps in windows:
                 window = values[at] if full is None else values[at].copy_(_decoded(full, at))
                 self._kernels.add_(window, [(increment, 1.0) for increment in increments], at.start)
-                total += sum(sum_of_bits(window[overlap.here]) for overlap in overlaps)
+                total += sum(sum_of_bits(window[overlap.in_window]) for overlap in overlaps)
         return total % 2**32
 
     def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
@@ -233,13 +233,13 @@ def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
                 windows.append(_Window(slice(start // ALIGN * ALIGN, end), dtype, []))
             first, overlaps = windows[-1].at.start, windows[-1].overlaps
             windows[-1] = _Window(slice(first, end), dtype, overlaps)
-            here: slice | Tensor = slice(start - first, stop - first)
-            there = slice(start - placed.at, stop - placed.at)
+            in_window: slice | Tensor = slice(start - first, stop - first)
+            in_slice = slice(start - placed.at, stop - placed.at)
             if placed.mask is not None:
-                here = placed.mask[there].nonzero().flatten().add_(start - first).int()
-                done = int(placed.mask[: there.start].count_nonzero())
-                there = slice(done, done + len(here))
-            overlaps.append(_Overlap(placed.slice, there, here))
+                in_window = placed.mask[in_slice].nonzero().flatten().add_(start - first).int()
+                done = int(placed.mask[: in_slice.start].count_nonzero())
+                in_slice = slice(done, done + len(in_window))
+            overlaps.append(_Overlap(placed.slice, in_slice, in_window))
     return windows
 
 
@@ -253,10 +253,10 @@ def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
     """The model's values in a window, on the host. Those of other processes are unchanged."""
     if window.is_one_slice:
         (overlap,) = window.overlaps
-        return copied[overlap.of][overlap.there].to(HOST)
+        return copied[overlap.part][overlap.in_slice].to(HOST)
     model = published.to(window.dtype, copy=True)
     for overlap in window.overlaps:
-        model[overlap.here] = copied[overlap.of][overlap.there].to(HOST)
+        model[overlap.in_window] = copied[overlap.part][overlap.in_slice].to(HOST)
     return model
 
 
@@ -264,13 +264,13 @@ def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
 def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
     """Host memory for a window's values, which are in `out` after the block."""
     first = window.overlaps[0]
-    if window.is_one_slice and out[first.of].is_cpu:
-        yield out[first.of][first.there]
+    if window.is_one_slice and out[first.part].is_cpu:
+        yield out[first.part][first.in_slice]
         return
     values = torch.empty(window.at.stop - window.at.start, dtype=window.dtype, device=HOST)
     yield values
     for overlap in window.overlaps:
-        out[overlap.of][overlap.there].copy_(values[overlap.here])
+        out[overlap.part][overlap.in_slice].copy_(values[overlap.in_window])
 
 
 def _only_own(window: _Window, values: Tensor) -> Tensor:
@@ -279,7 +279,7 @@ def _only_own(window: _Window, values: Tensor) -> Tensor:
         return values
     own = torch.zeros_like(values)
     for overlap in window.overlaps:
-        own[overlap.here] = values[overlap.here]
+        own[overlap.in_window] = values[overlap.in_window]
     return own
 
 
@@ -294,5 +294,5 @@ def _decoded(file: TileFile, at: slice) -> Tensor:
     return decode_range(file.codec, file.arrays, at.start, at.stop)
 
 
-def _is_bad(values: Tensor) -> bool:
+def _has_non_finite(values: Tensor) -> bool:
     return not bool(values.to(HOST).isfinite().all())

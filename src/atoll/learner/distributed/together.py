@@ -1,6 +1,6 @@
 """A learner with several processes: they all do the same operations between the same two steps.
 
-At each boundary, every process reports which operations it is ready to do (`Row`), and reads the
+At each boundary, every process reports which operations it is ready to do (`Status`), and reads the
 rows from the previous boundary. If an operation was ready in every process then, they all do it
 now. The rows are one step old, so no process waits longer than it already does for the training
 loop's collectives. The run's progress and the decision to stop come from the same rows, so all
@@ -24,7 +24,7 @@ from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operation, Operations
-from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, Row
+from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, Status
 from atoll.learner.driver import Channel, Crossed, LearnerDriver, StepReport
 from atoll.learner.errors import LearnerOverError
 
@@ -32,7 +32,7 @@ MIN_PATIENCE_S = 5.0
 """When leaving, wait at least this long for the other processes to end their loops."""
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
-GOES_ON, IS_OVER, HAS_FAILED, HAS_DIED = range(4)
+RUNNING, ENDED, FAILED, CRASHED = range(4)
 _PROGRESS = msgspec.json.Decoder(RunProgress)
 
 
@@ -48,7 +48,7 @@ class Together:
         self, ranks: Ranks, operations: Operations, channel: Channel, driver: LearnerDriver | None
     ):
         self.ranks, self.operations, self.driver = ranks, operations, driver
-        self._own = channel
+        self._local_channel = channel
         """The driver's, in the first process. In all, it says whether a thread has crashed."""
         self.channel = Channel()
         """Not the driver's channel. It is filled from the rows, so every process sees the same."""
@@ -60,15 +60,15 @@ class Together:
         """The first process's clock, so that all processes agree on deadlines."""
         self._lifeline = Lifeline(ranks)
         self._num_done = 0
-        self._num_trained = 0
+        self._num_steps = 0
         self._out_of_step, self._raise_at_step = "", 0
-        self._rows: list[Row] = []
+        self._statuses: list[Status] = []
 
     def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
         """Count the optimizer's steps, to notice when processes are out of step."""
 
         def stepped(*_: object) -> None:
-            self._num_trained += 1
+            self._num_steps += 1
 
         return optimizer.register_step_post_hook(stepped)
 
@@ -89,18 +89,20 @@ class Together:
         This only waits for processes that haven't yet reached the previous boundary.
         """
         self._raise_if_out_of_step()
-        rows = self._rows = self.ranks.finish_gather()
+        statuses = self._statuses = self.ranks.finish_gather()
         done: Sequence[Operation] = ()
-        if rows:
-            self._apply_rows(rows)
-            num_done = min(row.ready for row in rows)
+        if statuses:
+            self._apply_statuses(statuses)
+            num_done = min(status.num_ready for status in statuses)
             if num_done > self._num_done:
                 done = self.operations.carry_out(num_done - self._num_done)
                 self._num_done = num_done
-        row = self._row(report, is_closing, stop)  # before the syncer can answer this report
+        status = self._own_status(
+            report, is_closing, stop
+        )  # before the syncer can answer this report
         if self.driver is not None:
             self.driver.tell(Crossed(report._replace(tokens=self.tokens), done))
-        self.ranks.start_gather(row)
+        self.ranks.start_gather(status)
 
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
@@ -113,15 +115,19 @@ class Together:
             self.cross(report, is_closing=is_closing, stop=stop)
             if self.channel.cause is not None:
                 return
-            if self._rows and self._rows[0].stop and self._rows[0].is_closing == is_closing:
+            if (
+                self._statuses
+                and self._statuses[0].stop
+                and self._statuses[0].is_closing == is_closing
+            ):
                 return
             time.sleep(PAUSE_S)
 
-    def wait(self, report: StepReport, is_there: Callable[[], bool], limit_s: float) -> None:
+    def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
         """Do operations, without training, until `is_there()`. All processes stop together."""
         self.cross(report)
         until_s = self.now_s + limit_s
-        while not is_there() and self.now_s < until_s and self.channel.over is None:
+        while not condition() and self.now_s < until_s and self.channel.over is None:
             time.sleep(PAUSE_S)
             self.cross(report)
 
@@ -133,9 +139,9 @@ class Together:
         """See `OneProcess`. From here on, the processes watch each other."""
 
         def should_stop(driver: LearnerDriver) -> bool:
-            theirs = driver.channel
+            of_driver = driver.channel
             is_late = time.monotonic() > driver.moved_s() + limit_s
-            return theirs.joined or theirs.over is not None or is_late
+            return of_driver.joined or of_driver.over is not None or is_late
 
         self._lifeline.start()
         self.cross_until(StepReport(), should_stop, is_closing=False)
@@ -148,7 +154,11 @@ class Together:
         def should_stop(driver: LearnerDriver) -> bool:
             nonlocal until_s
             channel = driver.channel
-            if math.isinf(until_s) and self._rows and all(row.is_closing for row in self._rows):
+            if (
+                math.isinf(until_s)
+                and self._statuses
+                and all(status.is_closing for status in self._statuses)
+            ):
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
                 driver.tell(replace(leave, limit_s=left_s))
@@ -179,48 +189,48 @@ class Together:
             self.driver.wait_until_ended(limit_s)
         self.operations.stop(limit_s if is_in_order else 0.1)
 
-    def _apply_rows(self, rows: Sequence[Row]) -> None:
-        channel, first = self.channel, rows[0]
+    def _apply_statuses(self, statuses: Sequence[Status]) -> None:
+        channel, first = self.channel, statuses[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
-        trained = [row.trained for row in rows if not row.is_closing]
-        if len(set(trained)) > 1 and not self._out_of_step:
+        num_steps = [status.num_steps for status in statuses if not status.is_closing]
+        if len(set(num_steps)) > 1 and not self._out_of_step:
             self._out_of_step = (
-                f"this site's processes are out of step (optimizer steps taken: {trained}): "
+                f"this site's processes are out of step (optimizer steps taken: {num_steps}): "
                 f"{EVERY_PROCESS}"
             )
-            self._raise_at_step = max(trained) + 1
+            self._raise_at_step = max(num_steps) + 1
         self._raise_if_out_of_step()
-        self.tokens = sum(row.tokens for row in rows)
-        self.leaves_within_s = min(row.leaves_within_s for row in rows)
+        self.tokens = sum(status.tokens for status in statuses)
+        self.leaves_within_s = min(status.leaves_within_s for status in statuses)
         self.now_s = first.now_s
         channel.joined, channel.incarnation = first.joined, first.incarnation
         channel.progress = _PROGRESS.decode(first.progress.rstrip(b"\0"))
-        for rank, row in enumerate(rows):
-            if row.end == HAS_DIED:
-                channel.cause = channel.cause or LinkError(f"in process {rank}: {row.text}")
-        if first.end == GOES_ON:
+        for rank, status in enumerate(statuses):
+            if status.end == CRASHED:
+                channel.cause = channel.cause or LinkError(f"in process {rank}: {status.text}")
+        if first.end == RUNNING:
             channel.trouble = first.text
-        elif first.end != HAS_DIED:
-            channel.over, channel.failed = Reason(first.code, first.text), first.end == HAS_FAILED
+        elif first.end != CRASHED:
+            channel.over, channel.failed = Reason(first.code, first.text), first.end == FAILED
 
     def _raise_if_out_of_step(self) -> None:
         """Raise after the same step in every process, so that none of them hangs."""
-        if self._out_of_step and self._num_trained >= self._raise_at_step:
+        if self._out_of_step and self._num_steps >= self._raise_at_step:
             raise LearnerOverError(self._out_of_step)
 
-    def _row(self, report: StepReport, is_closing: bool, stop: bool) -> Row:
-        able = self._num_done + len(self.operations.ready)
-        own = self._own
+    def _own_status(self, report: StepReport, is_closing: bool, stop: bool) -> Status:
+        num_ready = self._num_done + len(self.operations.ready)
+        own = self._local_channel
         cause, over = own.cause, own.over
-        end, code, text = GOES_ON, "", own.trouble
+        end, code, text = RUNNING, "", own.trouble
         if cause is not None:
-            end, text = HAS_DIED, f"{type(cause).__name__}: {cause}"
+            end, text = CRASHED, f"{type(cause).__name__}: {cause}"
         elif over is not None:
-            end = HAS_FAILED if own.failed else IS_OVER
+            end = FAILED if own.failed else ENDED
             code, text = over.code, over.sentence
-        return Row(
-            ready=able,
-            trained=self._num_trained,
+        return Status(
+            num_ready=num_ready,
+            num_steps=self._num_steps,
             tokens=report.tokens,
             leaves_within_s=report.leaves_within_s,
             is_closing=is_closing,

@@ -21,15 +21,15 @@ class Weights(Mapping[str, Tensor]):
     def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
         self.given, self._model = dict(tensors), model
         names = {id(tensor): name for name, tensor in tensors.items()}
-        self._owners: dict[str, tuple[nn.Module, str]] = {}
+        self._buffer_owners: dict[str, tuple[nn.Module, str]] = {}
         for module in modules_of(model):
             for attribute, buffer in module.named_buffers(recurse=False):
                 if id(buffer) in names:
-                    self._owners.setdefault(names[id(buffer)], (module, attribute))
+                    self._buffer_owners.setdefault(names[id(buffer)], (module, attribute))
         self._is_sharded = any(map(is_sharded, tensors.values()))
 
     def __getitem__(self, name: str) -> Tensor:
-        owner = self._owners.get(name)
+        owner = self._buffer_owners.get(name)
         return local_shard(self.given[name] if owner is None else getattr(*owner))
 
     def __iter__(self) -> Iterator[str]:

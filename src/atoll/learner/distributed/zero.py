@@ -58,7 +58,7 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     referrers = gc.get_referrers(*_with_subclasses(kind))
     for engine in [referrer for referrer in referrers if issubclass(type(referrer), kind)]:
         if not places.isdisjoint(map(place_of, engine.parameters())):
-            why = _why_not(engine)
+            why = _why_unsupported(engine)
             if why:
                 raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
             return engine if _flat_copies(engine.optimizer) else None
@@ -72,7 +72,7 @@ def _with_subclasses(kind: type) -> list[type]:
     return kinds
 
 
-def _why_not(engine: Any) -> str:
+def _why_unsupported(engine: Any) -> str:
     optimizer = engine.optimizer
     if engine.pipeline_parallelism:
         return "pipeline parallelism isn't supported. Use ZeRO stage 3 instead of a PipelineModule"

@@ -73,8 +73,8 @@ class _GuessedSite(Site):
 
     def _warn_if_crashed(self) -> None:
         error = getattr(sys, "last_value", None)
-        is_scripts = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
-        if self._dealer.slicer.has_sliced and is_scripts:
+        is_script_error = isinstance(error, Exception) and not isinstance(error, LearnerOverError)
+        if self._dealer.slicer.has_sliced and is_script_error:
             log.warning(CRASHED)
 
     def _counted_tokens(self) -> int:
@@ -93,13 +93,13 @@ class AnyLoop:
         self._num_skipped = 0
 
     @property
-    def is_ours(self) -> bool:
+    def is_responsible(self) -> bool:
         """False if the script has joined by itself."""
         return current_learner() is self._learner
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Join, once all optimizers are known."""
-        if not self.is_ours or (self._learner is not None and optimizer in self._trained):
+        if not self.is_responsible or (self._learner is not None and optimizer in self._trained):
             return
         trained = trained_by(optimizer)
         if not trained:
@@ -122,11 +122,11 @@ class AnyLoop:
 
     def before_forward(self, engine: Any) -> None:
         """Join with a DeepSpeed engine that is about to train, unless it has no ZeRO."""
-        is_first = self.is_ours and self._learner is None and torch.is_grad_enabled()
+        is_first = self.is_responsible and self._learner is None and torch.is_grad_enabled()
         if is_first and engine.zero_optimization():
-            self._take_part([engine.optimizer], engine.module)
+            self._join_or_exit([engine.optimizer], engine.module)
 
-    def before_processes_part(self) -> None:
+    def before_group_is_destroyed(self) -> None:
         """Leave now, because the remaining work can't be sent without the process group."""
         if self._last_lines is not None and sys.exception() is None:
             self._last_lines.leave()
@@ -137,9 +137,11 @@ class AnyLoop:
             of_others = [ids for other, ids in working.items() if other is not optimizer]
             if own <= set[int]().union(*of_others):  # a wrapper, which steps before its workers
                 del working[optimizer]
-        self._take_part(list(working))
+        self._join_or_exit(list(working))
 
-    def _take_part(self, optimizers: list[Optimizer], known_model: nn.Module | None = None) -> None:
+    def _join_or_exit(
+        self, optimizers: list[Optimizer], known_model: nn.Module | None = None
+    ) -> None:
         try:
             self._guess_and_join(optimizers, known_model)
         except JoinError as error:  # the script might catch it, and train on alone
@@ -155,10 +157,10 @@ class AnyLoop:
             site.refuse(f"{error}. {BY_HAND}")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         own_files.note_options()
-        ours = _GuessedSite(guessed.words)
-        assignment = ours.assign(guessed.job)
-        ours.join(model, optimizers)
-        learner = self._learner = ours.runtime
+        guessed_site = _GuessedSite(guessed.as_settings)
+        assignment = guessed_site.assign(guessed.job)
+        guessed_site.join(model, optimizers)
+        learner = self._learner = guessed_site.runtime
         if learner.data_group.group == 0:
             log.info("found %s, trained by %s", _names(models), _names(optimizers))
             if not assignment.ends_itself:
@@ -166,11 +168,11 @@ class AnyLoop:
         last_lines = self._last_lines = LastLines(learner, model, guessed.script)
         ends_run = assignment.ends_itself or site.is_under_up()
         last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
-        ours.follow(models, guessed.loader)
+        guessed_site.follow(models, guessed.loader)
 
         def report_step() -> None:
             learner.show(**{RATE: max(map(rate_of, optimizers))})
-            if not ours.step(applied=not self._num_skipped):
+            if not guessed_site.step(applied=not self._num_skipped):
                 last_lines.run_has_ended()
             self._num_skipped = 0
             last_lines.stepped()
@@ -178,5 +180,5 @@ class AnyLoop:
         after_each_step(learner, report_step)
 
 
-def _names(things: Iterable[object]) -> str:
-    return " and ".join(type(thing).__name__ for thing in things)
+def _names(objects: Iterable[object]) -> str:
+    return " and ".join(type(each).__name__ for each in objects)

@@ -32,20 +32,20 @@ def watch_optimizers(torch: ModuleType) -> None:
     """Prepare for a training loop that Atoll doesn't know."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    from atoll.learner.dataloader import draws
+    from atoll.learner.dataloader import sampler_hook
 
     def before_step(optimizer: Any, *_: object) -> None:
         if not _has_trainer:
             _any_loop().before_step(optimizer)
 
     def may_be_any_loop() -> bool:
-        return not _has_trainer and (not _has_learner() if _loop is None else _loop.is_ours)
+        return not _has_trainer and (not _has_learner() if _loop is None else _loop.is_responsible)
 
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
-    _pass_on_warnings()
+    _forward_warnings()
     own_files.note_written_files()
     register_optimizer_step_pre_hook(before_step)
-    draws.watch(may_be_any_loop)
+    sampler_hook.watch(may_be_any_loop)
     if site.WAIT_FOR_OPTIMIZER not in os.environ:
         _watch_backward(torch.autograd)
     if torch.distributed.is_available():
@@ -57,14 +57,14 @@ def _watch_backward(autograd: ModuleType) -> None:
 
     @cache
     def updates() -> Any:
-        from atoll.learner.unedited.no_optimizer import UpdatesByHand
+        from atoll.learner.unedited.no_optimizer import ManualUpdates
 
-        return UpdatesByHand()
+        return ManualUpdates()
 
-    def backward(own: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
+    def backward(original: Callable[..., None], tensors: Any, *args: Any, **options: Any) -> None:
         if not _has_trainer and _loop is None and not _has_learner():
             updates().before_backward(tensors)
-        own(tensors, *args, **options)
+        original(tensors, *args, **options)
 
     wrap(autograd, "backward", backward)
 
@@ -72,28 +72,28 @@ def _watch_backward(autograd: ModuleType) -> None:
 def _watch_process_group(distributed: Any) -> None:
     """Most scripts with several processes end by destroying their group."""
 
-    def destroy_process_group(own: Callable[[Any], None], group: Any = None) -> None:
+    def destroy_process_group(original: Callable[[Any], None], group: Any = None) -> None:
         if _loop is not None and group in (None, distributed.group.WORLD):
-            _loop.before_processes_part()
-        own(group)
+            _loop.before_group_is_destroyed()
+        original(group)
 
     wrap(distributed, "destroy_process_group", destroy_process_group)
 
 
-def _pass_on_warnings() -> None:
+def _forward_warnings() -> None:
     """Tell the supervisor of each kind of warning once, so that `atoll up` can show it."""
-    told = set[str]()
+    reported = set[str]()
 
-    def pass_on(record: logging.LogRecord) -> bool:
+    def forward(record: logging.LogRecord) -> bool:
         is_lasting = not hasattr(record, "is_passing")  # `up` would still show it days later
-        if record.levelno >= logging.WARNING and is_lasting and record.msg not in told:
-            told.add(record.msg)
+        if record.levelno >= logging.WARNING and is_lasting and record.msg not in reported:
+            reported.add(record.msg)
             site.tell("warning", record.getMessage())
         return True
 
     # A handler would keep Python and `join` from printing the log when nobody has set that up.
     for name in ("atoll.learner", "atoll.kernels"):
-        logging.getLogger(name).addFilter(pass_on)
+        logging.getLogger(name).addFilter(forward)
 
 
 def watch_engines(module: ModuleType) -> None:
@@ -178,21 +178,23 @@ def join_torchtitan(module: ModuleType) -> None:
         metrics = sys.modules[module.MetricsProcessor.__module__]
         continue_curve(metrics.TensorBoardLogger, os.environ[site.CURVE])
 
-    def take_part(trainer: Any) -> None:
+    def connect(trainer: Any) -> None:
         from atoll.integrations.torchtitan import TitanLearner
 
         if _takes_over([], TitanLearner):
             TitanLearner(trainer).connect()
 
     _before(module.Trainer, "__init__", prepare)
-    _before(module.Trainer, "train", take_part)
+    _before(module.Trainer, "train", connect)
 
 
-def _takes_over(callbacks: list[object], ours: type) -> bool:
+def _takes_over(callbacks: list[object], integration: type) -> bool:
     """A trainer is starting. Returns whether it needs Atoll's integration."""
     global _has_trainer
     _has_trainer = True
-    return not _has_learner() and not any(isinstance(callback, ours) for callback in callbacks)
+    return not _has_learner() and not any(
+        isinstance(callback, integration) for callback in callbacks
+    )
 
 
 def _has_learner() -> bool:
@@ -205,8 +207,8 @@ def _has_learner() -> bool:
 def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
     """Call `hook` with the object before each call of a method."""
 
-    def method(own: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:
+    def method(original: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:
         hook(self)
-        return own(self, *args, **options)
+        return original(self, *args, **options)
 
     wrap(owner, name, method)

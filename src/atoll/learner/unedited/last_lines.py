@@ -55,10 +55,10 @@ class LastLines:
 
     def __init__(self, learner: LearnerRuntime, model: nn.Module, loop: ScriptLoop | None) -> None:
         self._learner, self._model, self._loop = learner, model, loop
-        self._trainer = _this_thread()
-        self._is_settled = False
+        self._training_thread = _this_thread()
+        self._is_model_chosen = False
         """Whether it is decided which model the last lines get."""
-        self._has_tested = False
+        self._has_evaluated = False
         """Whether the model has been evaluated since its last step."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
@@ -81,11 +81,11 @@ class LastLines:
 
     def stepped(self) -> None:
         """Call this after each step."""
-        self._has_tested = False
+        self._has_evaluated = False
 
     def run_has_ended(self) -> NoReturn:
         """End the loop."""
-        self._is_settled = True
+        self._is_model_chosen = True
         self._learner.close()
         log.warning(explain(CUT_OFF, site.audience()))
         raise TrainingOver
@@ -95,27 +95,27 @@ class LastLines:
         self._warn_if_not_merged()
         self._learner.close()
 
-    def _save(self, own: Callable[..., None], *args: Any, **options: Any) -> None:
+    def _save(self, original: Callable[..., None], *args: Any, **options: Any) -> None:
         self._before_use()
         file = args[1] if len(args) > 1 else options.get("f")
         if isinstance(file, str | os.PathLike):  # torch doesn't open it with Python's `open`
             warn_if_shared(file)
-        own(*args, **options)
+        original(*args, **options)
 
     # Otherwise a compiled model would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, *_: object) -> None:
         if not (torch.is_grad_enabled() and self._model.training):
             self._before_use()
-            self._has_tested = True
+            self._has_evaluated = True
 
     def _before_use(self, *_: object) -> None:
         """Before an evaluation, a save or a load: after the loop, wait for the final model."""
-        if self._is_settled or _this_thread() != self._trainer:
+        if self._is_model_chosen or _this_thread() != self._training_thread:
             return
         is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
-        if self._loop is not None and not is_crashing and self._loop.is_behind:
-            self._is_settled = True
+        if self._loop is not None and not is_crashing and self._loop.has_ended:
+            self._is_model_chosen = True
             with torch.inference_mode(False):
                 self._install_final_model()
 
@@ -125,7 +125,7 @@ class LastLines:
         learner.close()
         if has_own_result:
             return
-        if self._has_tested:
+        if self._has_evaluated:
             log.warning(TESTED_EARLY)
         install_final_model(learner, LocalModel(self._model, (), None, None), "", SiteOptions())
         for optimizer in learner.optimizers:
@@ -134,10 +134,10 @@ class LastLines:
     def _finish_if_last_lines_failed(self, has_ranks: bool) -> None:
         """A mistake after the loop mustn't make `atoll run` start the whole loop again."""
         error = getattr(sys, "last_value", None)
-        if self._is_settled or self._loop is None or not isinstance(error, Exception):
+        if self._is_model_chosen or self._loop is None or not isinstance(error, Exception):
             return
         # An error may come from a handler for one inside the loop.
-        if not all(map(self._loop.was_behind_at, _with_contexts(error))):
+        if not all(map(self._loop.had_ended_at, _with_contexts(error))):
             return
         site.report(self._learner.part_done())
         if has_ranks:  # the others may be gone, so this one can't send its last work
@@ -149,9 +149,9 @@ class LastLines:
 
     def _warn_if_not_merged(self) -> None:
         has_crashed = hasattr(sys, "last_value")
-        if not (self._is_settled or self._learner.is_closed or has_crashed):
+        if not (self._is_model_chosen or self._learner.is_closed or has_crashed):
             log.warning(explain(NOT_MERGED, site.audience()))
-        self._is_settled = True
+        self._is_model_chosen = True
 
 
 def _with_contexts(error: BaseException | None) -> Iterator[BaseException]:

@@ -29,7 +29,7 @@ ADVICE = (
 )
 
 
-class UpdatesByHand:
+class ManualUpdates:
     """Call `before_backward` with each loss, until an optimizer has stepped."""
 
     def __init__(self) -> None:

@@ -104,7 +104,7 @@ def _tell(kind: str, text: str) -> None:
         file.write(json.dumps([kind, os.getpid(), text]) + "\n")
 
 
-def _run_the_hidden_one() -> None:
+def _run_shadowed_sitecustomize() -> None:
     others = [folder for folder in sys.path if Path(folder) != Path(__file__).parent]
     spec = PathFinder.find_spec(__name__, others)
     if spec is not None and spec.loader is not None:
@@ -121,4 +121,4 @@ if __name__ == "sitecustomize":
     sys.meta_path.insert(0, AfterImport())
     for _name in _imported:  # as by a .pth file
         _after_import(_name, sys.modules[_name])
-    _run_the_hidden_one()
+    _run_shadowed_sitecustomize()

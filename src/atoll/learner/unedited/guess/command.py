@@ -29,20 +29,20 @@ LARGEST_CONFIG_BYTES = 10**5
 _SETTING = re.compile(r"([\w.-]+)[\"']?[ \t]*[:=][ \t]*([^\n#]+)")
 
 
-def data_source(words: Sequence[str]) -> str:
+def data_source(arguments: Sequence[str]) -> str:
     """A digest of those words among a script's arguments."""
-    named = "\n".join(sorted(_data_among(words)))
+    named = "\n".join(sorted(_data_among(arguments)))
     return hashlib.sha256(named.encode(errors="replace")).hexdigest()[:16]
 
 
-def _data_among(words: Sequence[str]) -> Iterator[str]:
+def _data_among(arguments: Sequence[str]) -> Iterator[str]:
     option = ""
-    for word in words:
-        key, has_value, value = word.partition("=")
-        if word.startswith("-"):
+    for argument in arguments:
+        key, has_value, value = argument.partition("=")
+        if argument.startswith("-"):
             option = key.lstrip("-")
         if not has_value:
-            key, value = ("", "") if word.startswith("-") else (option, word)
+            key, value = ("", "") if argument.startswith("-") else (option, argument)
         key = key.lstrip("-+")
         if DATA_KEY.fullmatch(key):
             yield value

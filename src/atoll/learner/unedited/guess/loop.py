@@ -13,12 +13,12 @@ from torch.utils.data import DataLoader
 
 from atoll.core.job import LEAST_ROWS, Data, Job
 from atoll.core.settings import LARGEST_BUDGET, JobSettings
-from atoll.learner.dataloader.draws import Draws, is_stream, read_draws
 from atoll.learner.dataloader.loaders import check_names, data_of, length_of
+from atoll.learner.dataloader.sampler_hook import WatchedSampler, is_stream, samplers_read
 from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
 from atoll.learner.unedited.guess.training import guess_training
 
-LEAST_ROWS_WITH_BATCH_NORM = 8
+MIN_SLICE_WITH_BATCH_NORM = 8
 """ResNet-50 loses a point with batches of 8, and eleven with batches of 2 (arXiv 1803.08494)."""
 LONGEST_NAME = 100
 
@@ -30,20 +30,20 @@ class GuessedLoop:
     job: Job
     loader: DataLoader[Any] | None
     script: ScriptLoop | None
-    words: str
+    as_settings: str
     """The guesses, as the settings that would correct them."""
 
 
 def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
     """Raises LookupError if the corrections name a loader that the loop doesn't read."""
     check_names()
-    script, draws = read_loop(), training_draws(corrections.rows)
-    if draws is None:
+    script, watched = read_loop(), training_sampler(corrections.rows)
+    if watched is None:
         data = Data()
-    elif is_stream(draws.loader):
+    elif is_stream(watched.loader):
         data = Data(order="begun_stream")
     else:
-        data = replace(data_of(draws.loader), batch_size=draws.batch_rows)
+        data = replace(data_of(watched.loader), batch_size=watched.batch_size)
     accumulation = corrections.accumulation or _accumulation()
     num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)
     job = Job(
@@ -52,28 +52,30 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
         steps=corrections.steps or num_batches // accumulation,
         training=guess_training(),
         ends_itself=True,
-        least_rows=max(LEAST_ROWS, corrections.least_rows or _least_rows_for(models)),
+        least_rows=max(LEAST_ROWS, corrections.least_rows or _min_slice_for(models)),
     )
     name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
-    words = (
+    as_settings = (
         f'model = "{name}", rows = {data.num_rows}, accumulation = {accumulation}, '
         f"steps = {job.steps}, least_rows = {job.least_rows}"
     )
-    return GuessedLoop(job, None if draws is None else draws.loader, script, words)
+    return GuessedLoop(job, None if watched is None else watched.loader, script, as_settings)
 
 
-def training_draws(num_rows: int = 0) -> Draws | None:
-    """Those of the loader that the loop reads; None if it reads none, or several. `num_rows` names
-    one by the size of its data.
+def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
+    """Those of the loader that the loop reads; None if it reads none, or several. `num_samples`
+    names one by the size of its data.
     """
-    used = read_draws()
-    if num_rows:
-        sizes = {length_of(draws.loader.dataset): draws for draws in used}
-        if num_rows not in sizes:
+    used = samplers_read()
+    if num_samples:
+        sizes = {length_of(watched.loader.dataset): watched for watched in used}
+        if num_samples not in sizes:
             found = " and ".join(map(str, sizes)) or "no"
-            raise LookupError(f"[job] rows is {num_rows}, but the loop's loaders have {found} rows")
-        return sizes[num_rows]
-    return used[-1] if used and all(draws.is_used_up for draws in used[:-1]) else None
+            raise LookupError(
+                f"[job] rows is {num_samples}, but the loop's loaders have {found} rows"
+            )
+        return sizes[num_samples]
+    return used[-1] if used and all(watched.is_exhausted for watched in used[:-1]) else None
 
 
 def _accumulation() -> int:
@@ -81,7 +83,7 @@ def _accumulation() -> int:
     return int(state.GradientState().num_steps) if state else 1
 
 
-def _least_rows_for(models: Sequence[nn.Module]) -> int:
+def _min_slice_for(models: Sequence[nn.Module]) -> int:
     parts = (part for model in models for part in model.modules())
     has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in parts)
-    return LEAST_ROWS_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS
+    return MIN_SLICE_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS

@@ -69,26 +69,28 @@ def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.
         return pretrained[-1]
     model = owners[0] if owners else None
     for outer in owners[1:]:
-        if _has_spare_copy(outer, trained):
+        if _has_untrained_copy(outer, trained):
             break
         if not isinstance(outer, LISTS) and not _is_wrapper(outer):
             model = outer
     return model
 
 
-def _has_spare_copy(outer: nn.Module, trained: set[int]) -> bool:
+def _has_untrained_copy(outer: nn.Module, trained: set[int]) -> bool:
     """Whether a module keeps an untrained copy of a trained network, such as a moving average or a
     target network. Each site updates its copy by itself, so the copy can't be part of the run.
     """
     if isinstance(outer, (*LISTS, nn.Sequential)):
         return False  # blocks look like copies of each other, and only some may be trained
     networks = [child for child in outer.children() if list(child.children())]
-    forms = [_form_of(network) for network in networks if trained & _ids_in(network)]
+    architectures = [
+        _architecture_of(network) for network in networks if trained & _ids_in(network)
+    ]
     untrained = [module for module in outer.modules() if not trained & _ids_in(module)]
-    return any(_form_of(module) in forms for module in untrained)
+    return any(_architecture_of(module) in architectures for module in untrained)
 
 
-def _form_of(module: nn.Module) -> tuple[type, list[torch.Size]]:
+def _architecture_of(module: nn.Module) -> tuple[type, list[torch.Size]]:
     while _is_wrapper(module):
         module = next(module.children())
     return type(module), [parameter.shape for parameter in module.parameters()]
@@ -104,4 +106,4 @@ def _ids_in(module: nn.Module) -> set[int]:
 
 def all_of(kind: type[T]) -> list[T]:
     """All objects of a class in this process."""
-    return [thing for thing in gc.get_objects() if issubclass(type(thing), kind)]
+    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]

@@ -40,7 +40,7 @@ NOT_THE_SCRIPT = ("atoll", "torch", "fire", "hydra", "runpy")
 SAME_LENGTH = ("enumerate", "tqdm", "track")
 """Functions that yield as many items as their first argument has."""
 RANGES = ("range", "trange")
-FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
+SAFE_FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
 """The only calls that we repeat in order to learn a length."""
 OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
     ast.Add: operator.add,
@@ -49,10 +49,10 @@ OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
     ast.FloorDiv: operator.floordiv,
 }
 
-UNKNOWN = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+EVALUATION_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 """What working out an expression may raise."""
 
-_Place = tuple[FrameType, int]
+_Location = tuple[FrameType, int]
 """A function's frame, and the number of the line at which it is."""
 
 
@@ -70,43 +70,46 @@ class ScriptLoop:
     """The loops around an optimizer's step. See `read_loop`."""
 
     loops: frozenset[ast.AST]
-    trainers: frozenset[str]
+    training_functions: frozenset[str]
     """The names of the functions that lead to the step."""
     num_steps: int | None
     lines: Mapping[CodeType, int]
     """Where each of those functions was."""
 
     @property
-    def is_behind(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the calling thread has left the loop, and no further training is in sight."""
-        return self._is_behind(walk_stack(inspect.currentframe()))
+        return self._has_ended_at(walk_stack(inspect.currentframe()))
 
-    def was_behind_at(self, error: BaseException) -> bool:
+    def had_ended_at(self, error: BaseException) -> bool:
         """The same for the moment at which an error was raised."""
-        return self._is_behind(walk_tb(error.__traceback__))
+        return self._has_ended_at(walk_tb(error.__traceback__))
 
-    def _is_behind(self, places: Iterable[_Place]) -> bool:
-        for frame, number in _in_script(places):
+    def _has_ended_at(self, locations: Iterable[_Location]) -> bool:
+        for frame, number in _in_script(locations):
             line = _line_at(frame.f_code, number)
             if line is None:
                 return False
-            going_on = [loop for loop in line.loops if not _is_in_last_turn(loop, frame)]
+            continuing = [loop for loop in line.loops if not _is_in_last_iteration(loop, frame)]
             has_trained = number > self.lines.get(frame.f_code, 0)
-            if self.loops & {*(going_on if has_trained else line.loops)}:
+            if self.loops & {*(continuing if has_trained else line.loops)}:
                 return False
-            first_ahead = going_on[0].lineno if going_on else number + 1
+            first_ahead = continuing[0].lineno if continuing else number + 1
             ahead = (call for call in line.calls if call.lineno >= first_ahead)
-            if any(_name_of(call) in self.trainers and _may_train(call, frame) for call in ahead):
+            if any(
+                _name_of(call) in self.training_functions and _may_train(call, frame)
+                for call in ahead
+            ):
                 return False
         return True
 
 
 def read_loop() -> ScriptLoop | None:
     """The loop that the calling thread is in. None if there is none, or some source is missing."""
-    places = _in_script(walk_stack(inspect.currentframe()))
+    locations = _in_script(walk_stack(inspect.currentframe()))
     loops: list[ast.AST] = []
     collections: list[object] = []
-    for frame, number in reversed(places):
+    for frame, number in reversed(locations):
         line = _line_at(frame.f_code, number)
         if line is None:
             return None
@@ -114,14 +117,14 @@ def read_loop() -> ScriptLoop | None:
         collections += [_collection_of(loop, frame) for loop in line.loops]
     if not loops:
         return None
-    trainers = frozenset(["step", *(frame.f_code.co_name for frame, _ in places)])
+    training_functions = frozenset(["step", *(frame.f_code.co_name for frame, _ in locations)])
     num_steps = math.prod(map(length_of, collections))
-    lines = {frame.f_code: number for frame, number in places}
-    return ScriptLoop(frozenset(loops), trainers, num_steps or None, lines)
+    lines = {frame.f_code: number for frame, number in locations}
+    return ScriptLoop(frozenset(loops), training_functions, num_steps or None, lines)
 
 
-def _in_script(places: Iterable[_Place]) -> list[_Place]:
-    return [(frame, number) for frame, number in places if _is_script(frame)]
+def _in_script(locations: Iterable[_Location]) -> list[_Location]:
+    return [(frame, number) for frame, number in locations if _is_script(frame)]
 
 
 def _is_script(frame: FrameType) -> bool:
@@ -153,13 +156,13 @@ def _line_at(code: CodeType, number: int) -> _Line | None:
     return _Line(tuple(loops), tuple(node for node in nodes if isinstance(node, ast.Call)))
 
 
-def _is_in_last_turn(loop: ast.AST, frame: FrameType) -> bool:
+def _is_in_last_iteration(loop: ast.AST, frame: FrameType) -> bool:
     """We only know that of a `range` with a step of 1."""
-    turns = _collection_of(loop, frame)
+    values = _collection_of(loop, frame)
     match loop:
-        case ast.For(ast.Name(name)) if isinstance(turns, range) and turns.step == 1:
-            turn = frame.f_locals.get(name, frame.f_globals.get(name))
-            return type(turn) is int and turn == turns.stop - 1
+        case ast.For(ast.Name(name)) if isinstance(values, range) and values.step == 1:
+            value = frame.f_locals.get(name, frame.f_globals.get(name))
+            return type(value) is int and value == values.stop - 1
     return False
 
 
@@ -169,7 +172,7 @@ def _may_train(call: ast.Call, frame: FrameType) -> bool:
         return True
     try:
         owner = _value_of(call.func.value, frame)
-    except UNKNOWN:
+    except EVALUATION_ERRORS:
         return True
     if call.func.attr == "train":
         code = getattr(getattr(owner, "train", None), "__code__", None)
@@ -198,7 +201,7 @@ def _collection_of(loop: ast.AST, frame: FrameType) -> object:
         if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
             limits[0] = 0  # a script that resumes from a checkpoint mustn't shorten the run
         return range(*limits)
-    except UNKNOWN:
+    except EVALUATION_ERRORS:
         return None
 
 
@@ -221,6 +224,6 @@ def _value_of(expression: ast.expr, frame: FrameType) -> Any:
             return [_value_of(item, frame) for item in items]
         case ast.BinOp(left, sign, right) if type(sign) in OPERATORS:
             return OPERATORS[type(sign)](_value_of(left, frame), _value_of(right, frame))
-        case ast.Call(ast.Name(name), [argument], []) if name in FUNCTIONS:
-            return FUNCTIONS[name](_value_of(argument, frame))
+        case ast.Call(ast.Name(name), [argument], []) if name in SAFE_FUNCTIONS:
+            return SAFE_FUNCTIONS[name](_value_of(argument, frame))
     raise ValueError(expression)

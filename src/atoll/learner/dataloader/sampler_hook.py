@@ -1,9 +1,9 @@
 """The one hook into data loading.
 
 Every iterator of a `DataLoader` asks the property `_index_sampler` for the indices of its batches,
-and gets a `Draws` instead:
+and gets a `WatchedSampler` instead:
 
-    iter(loader) -> Draws -> the site's `Dealer`, while the loader trains (`dealing.py`)
+    iter(loader) -> WatchedSampler -> the site's `Dealer`, while the loader trains (`dealing.py`)
                           -> the loader's own sampler, before joining and for an evaluation
 
 accelerate, torchdata and other subclasses all go through that property. The loader and its sampler
@@ -29,66 +29,66 @@ HOOK = "_index_sampler"
 _END = object()
 
 
-class Deals(Protocol):
+class DealerProtocol(Protocol):
     """What this file needs of `dealing.Dealer`."""
 
     def knows(self, loader: DataLoader[Any]) -> bool:
         """Whether its iterators have to be watched."""
 
-    def trains_on(self, draws: Draws) -> bool:
+    def trains_on(self, watched: WatchedSampler) -> bool:
         """Whether the batch that is drawn now is for training."""
 
-    def batches(self, draws: Draws, first: int) -> Iterator[Any]:
+    def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
         """The rest of an epoch, of which `first` batches have been drawn."""
 
 
-dealers: list[Deals] = []
+dealers: list[DealerProtocol] = []
 """That of the site that has joined, if any."""
 _watchers: list[Callable[[], bool]] = []
-_draws = WeakSet["Draws"]()
+_live_samplers = WeakSet["WatchedSampler"]()
 """Those whose iterator still exists."""
 
 
-class Draws:
+class WatchedSampler:
     """Stands in for a loader's own sampler of batches."""
 
-    def __init__(self, loader: DataLoader[Any], own: Any) -> None:
-        self.loader, self.own = loader, own
-        self.batch_rows = 1
+    def __init__(self, loader: DataLoader[Any], original: Any) -> None:
+        self.loader, self.original = loader, original
+        self.batch_size = 1
         """The size of its largest batch so far."""
         self.read_s = 0.0
         """When the loop last took a batch with gradients enabled; 0 if it hasn't yet."""
-        self.is_used_up = False
+        self.is_exhausted = False
 
     def __len__(self) -> int:
-        return len(self.own)
+        return len(self.original)
 
     def __iter__(self) -> Iterator[Any]:
         if self.loader.num_workers or is_stream(self.loader):
             from atoll.learner.join import forget_common_seed
 
             forget_common_seed()  # they take their random numbers along
-        self.is_used_up = False
-        _draws.add(self)
+        self.is_exhausted = False
+        _live_samplers.add(self)
         return self._draw()
 
     def _draw(self) -> Iterator[Any]:
-        own = dealt = None
+        original = dealt = None
         for number in count():
             if dealt is None and dealers and dealers[-1].trains_on(self):
                 dealt = dealers[-1].batches(self, number)
-            if dealt is None and own is None:
-                own = iter(self.own)
-            batch = next(own if dealt is None else dealt, _END)  # type: ignore[arg-type]
+            if dealt is None and original is None:
+                original = iter(self.original)
+            batch = next(original if dealt is None else dealt, _END)  # type: ignore[arg-type]
             # Workers prefetch when the iterator is made, whether or not anybody reads it.
             is_read = number >= num_prefetched(self.loader) or batch is _END
             if is_read and torch.is_grad_enabled():
                 self.read_s = time.monotonic()
             if batch is _END:
-                self.is_used_up = True
+                self.is_exhausted = True
                 return
             if isinstance(batch, list):
-                self.batch_rows = max(self.batch_rows, len(batch))
+                self.batch_size = max(self.batch_size, len(batch))
             yield batch
 
 
@@ -101,28 +101,32 @@ def watch(is_wanted: Callable[[], bool]) -> None:
 @cache
 def install() -> None:
     """Put the hook in place. If torch no longer has the property, `data_of` says so."""
-    own = vars(DataLoader).get(HOOK)
-    if not isinstance(own, property):
+    original = vars(DataLoader).get(HOOK)
+    if not isinstance(original, property):
         return
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
-        sampler = own.__get__(loader)
+        sampler = original.__get__(loader)
         is_dealt = dealers and dealers[-1].knows(loader)
-        return Draws(loader, sampler) if is_dealt or any(ask() for ask in _watchers) else sampler
+        return (
+            WatchedSampler(loader, sampler)
+            if is_dealt or any(ask() for ask in _watchers)
+            else sampler
+        )
 
     setattr(DataLoader, HOOK, property(index_sampler))
 
 
-def own_sampler(loader: DataLoader[Any]) -> Any:
+def original_sampler(loader: DataLoader[Any]) -> Any:
     """What the loader would draw its batches from without Atoll."""
     sampler = getattr(loader, HOOK)
-    return sampler.own if isinstance(sampler, Draws) else sampler
+    return sampler.original if isinstance(sampler, WatchedSampler) else sampler
 
 
-def read_draws(since_s: float = 0.0) -> list[Draws]:
+def samplers_read(since_s: float = 0.0) -> list[WatchedSampler]:
     """Those from which the loop has taken a batch for training since then, the latest last."""
-    read = (draws for draws in _draws if draws.read_s > since_s)
-    return sorted(read, key=lambda draws: draws.read_s)
+    read = (watched for watched in _live_samplers if watched.read_s > since_s)
+    return sorted(read, key=lambda watched: watched.read_s)
 
 
 def num_prefetched(loader: DataLoader[Any]) -> int:
