@@ -71,6 +71,11 @@ class Dealer:
         return self._learner.heard
 
     @property
+    def _is_following(self) -> bool:
+        """Whether `follow` was called, so that the dealer has to find the training loaders."""
+        return bool(self._models)
+
+    @property
     def turn(self) -> int:
         """The pass of the latest lease."""
         hand = None if self._main is None else self._hands.get(self._main)
@@ -87,12 +92,13 @@ class Dealer:
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
         """Deal whichever loaders the loop reads between two steps, beginning with `loader`."""
         self._models, self._modes = models, [model.training for model in models]
-        read = [watched for watched in samplers_read() if not is_stream(watched.loader)]
-        ahead = [num_prefetched(watched.loader) for watched in samplers_read()]
+        read = samplers_read()
+        indexed = [watched for watched in read if not is_stream(watched.loader)]
+        ahead = [num_prefetched(watched.loader) for watched in read]
         self.num_prefetched = 1 + max(ahead, default=0)  # accelerate holds one more
         self.slicer.num_whole_steps = WHOLE_STEPS
-        self._seed_index = self._choose_seed_index(read[-1].original if read else ())
-        # Of several processes, the first may be the only one that reads.
+        self._seed_index = self._choose_seed_index(indexed[-1].original if indexed else ())
+        # With several processes, only the first may have a loader. Then nothing is divided.
         if all(self._learner.exchange(loader is not None)) and not is_stream(loader):
             self.share(cast(DataLoader[Any], loader))
 
@@ -100,17 +106,24 @@ class Dealer:
         """A loop may read several loaders, or make a new one for each epoch or shard."""
         since_s, self._stepped_s = self._stepped_s, time.monotonic()
         self.epochs.stepped(self._learner.progress)
-        read = [watched for watched in samplers_read(since_s) if not is_stream(watched.loader)]
-        is_main_read = any(
-            watched.loader is self._main and not watched.is_exhausted for watched in read
-        )
-        new = [
-            watched for watched in read if not (watched.is_exhausted or self.knows(watched.loader))
+        if self._is_following:
+            self._adopt_new_loaders(since_s)
+
+    def _adopt_new_loaders(self, since_s: float) -> None:
+        """Adopt the loaders that the loop has begun to read since `since_s`. A loop may read
+        several at once, or create a new loader for each epoch or shard.
+        """
+        active = [
+            watched.loader
+            for watched in samplers_read(since_s)
+            if not (is_stream(watched.loader) or watched.is_exhausted)
         ]
-        for watched in new if self._models else ():
-            if self._main is not None and not is_main_read and len(new) == 1:
-                self._main = watched.loader
-            self._adopt(watched.loader)
+        new = [loader for loader in active if not self.knows(loader)]
+        is_main_active = any(loader is self._main for loader in active)
+        if self._main is not None and not is_main_active and len(new) == 1:
+            self._main = new[0]  # it has replaced the main loader
+        for loader in new:
+            self._adopt(loader)
 
     def remove(self) -> None:
         """The script may use its loader again."""
@@ -125,12 +138,13 @@ class Dealer:
 
     def trains_on(self, watched: WatchedSampler) -> bool:
         """See `DealerProtocol`."""
-        if not torch.is_grad_enabled() or [model.training for model in self._models] != self._modes:
+        is_in_training_mode = [model.training for model in self._models] == self._modes
+        if not (torch.is_grad_enabled() and is_in_training_mode):
             return False
         loader, main = watched.loader, self._main
-        is_next = self._models and main is not None and loader.dataset is main.dataset
-        if is_next and not self.knows(loader):
-            self.share(loader)
+        has_main_dataset = main is not None and loader.dataset is main.dataset
+        if self._is_following and has_main_dataset and not self.knows(loader):
+            self.share(loader)  # a new loader for another epoch
         return self.knows(loader)
 
     def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
@@ -144,7 +158,8 @@ class Dealer:
         learner, job, length = self._learner, self._job, length_of(loader)
         batch_samples = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
         self._num_adopted[length] += 1
-        leases, reading = None, self._assignment.reading if loader is self._main else "own"
+        reading = self._assignment.reading if loader is self._main else "own"
+        leases = None
         if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
             self._limit_prefetching(loader)
             reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
@@ -180,7 +195,10 @@ class Dealer:
         learner = self._learner
         if learner.data_group.num_groups == 1:
             return 0
-        ours = list(SeededEpochs(sampler, str(learner.run_seed)).between(0, 0, 2))
-        firsts = [repr(ours), repr(list(islice(sampler, 2)))]
-        alike = [own for common, own in learner.exchange(firsts) if common == firsts[0]]
-        return alike.index(firsts[1])
+        with_run_seed = repr(list(SeededEpochs(sampler, str(learner.run_seed)).between(0, 0, 2)))
+        with_own_seed = repr(list(islice(sampler, 2)))
+        of_all = learner.exchange([with_run_seed, with_own_seed])
+        # Among the processes that would get the same batches from the run's seed, each takes the
+        # index of the first one that also gets the same batches from the script's seed.
+        colliding = [own for common, own in of_all if common == with_run_seed]
+        return colliding.index(with_own_seed)

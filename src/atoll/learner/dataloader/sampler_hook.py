@@ -73,13 +73,15 @@ class WatchedSampler:
         return self._draw()
 
     def _draw(self) -> Iterator[Any]:
-        original = dealt = None
+        batches: Iterator[Any] | None = None
+        is_dealt = False
         for number in count():
-            if dealt is None and dealers and dealers[-1].trains_on(self):
-                dealt = dealers[-1].batches(self, number)
-            if dealt is None and original is None:
-                original = iter(self.original)
-            batch = next(original if dealt is None else dealt, _END)  # type: ignore[arg-type]
+            # An unedited loop joins in the middle of an epoch, so ask again for every batch.
+            if not is_dealt and dealers and dealers[-1].trains_on(self):
+                batches, is_dealt = dealers[-1].batches(self, number), True
+            if batches is None:
+                batches = iter(self.original)
+            batch = next(batches, _END)
             # Workers prefetch when the iterator is made, whether or not anybody reads it.
             is_read = number >= num_prefetched(self.loader) or batch is _END
             if is_read and torch.is_grad_enabled():

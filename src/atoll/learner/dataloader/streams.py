@@ -39,6 +39,9 @@ RESHUFFLED = (
 MARGIN_STEPS = 4
 """The run's news is at most a few steps old."""
 NEVER = 2**62
+"""Fills the unused places in the list of added seats, which has to stay sorted."""
+_POSITION, _HAS_STEPPED, _NUM_SKIPPED, _ADDED_AT = range(4)
+"""The indices of the fields in `StreamSeat.shared`. The list of added seats comes last."""
 log = logging.getLogger("atoll.learner")
 
 
@@ -54,45 +57,49 @@ class StreamSeat:
         self.start = self.skip = start
         """The row at which it begins, and how many rows it skips to get there."""
         self._num_added = len(run.added_at)
-        self.shared = torch.full((3 + MOST_ADDED,), NEVER, device="cpu")
+        self.shared = torch.full((_ADDED_AT + MOST_ADDED,), NEVER, device="cpu")
         """The row, whether the site has stepped, the rows skipped, and where seats are added."""
-        self.shared[: 3 + self._num_added] = torch.tensor(
+        self.shared[: _ADDED_AT + self._num_added] = torch.tensor(
             [start, 0, 0, *run.added_at], device="cpu"
         )
 
     @property
     def position(self) -> int:
         """How many rows have been read, also in earlier lives and by prefetching."""
-        return int(self.shared[0])
+        return int(self.shared[_POSITION])
 
     @property
     def num_skipped(self) -> int:
         """How far the site has come in skipping the rows that the run has read."""
-        return int(self.shared[2])
+        return int(self.shared[_NUM_SKIPPED])
 
     def stepped(self, run: RunProgress) -> None:
         """Call this after each step."""
-        self.shared[1] = 1
+        self.shared[_HAS_STEPPED] = 1
         for position in run.added_at[self._num_added :]:
-            self.shared[3 + self._num_added] = max(position, run.stream_row + self._margin)
+            self.shared[_ADDED_AT + self._num_added] = max(position, run.stream_row + self._margin)
             self._num_added += 1
 
     def samples_of(self, stream: Iterable[Any]) -> Iterator[Any]:
         """One epoch. With workers, each has its own part of the stream, and the first counts."""
         worker, shared = get_worker_info(), self.shared.numpy()
         num_readers, is_first = (worker.num_workers, worker.id == 0) if worker else (1, True)
-        position, skip = (int(shared[0]), 0) if shared[1] else (self.start, self.skip)
-        skip, sweep, num_sweeps = skip // num_readers, 0, 0
+        if shared[_HAS_STEPPED]:  # a later epoch: nothing is skipped
+            position, skip = int(shared[_POSITION]), 0
+        else:
+            position, skip = self.start, self.skip // num_readers
+        # A sweep is one read through the whole stream. `sweep` also counts the skipped ones.
+        sweep = num_sweeps = 0
         while num_sweeps < self._num_seats:
             held, length = [], 0
             for length, item in enumerate(stream, 1):
                 if length <= skip:
-                    shared[2] = length
+                    shared[_NUM_SKIPPED] = length
                     continue
-                num_seats = self._num_seats + bisect_right(shared[3:], position)
+                num_seats = self._num_seats + bisect_right(shared[_ADDED_AT:], position)
                 position += num_readers
                 if is_first:
-                    shared[0] = position
+                    shared[_POSITION] = position
                 if (length - 1 - sweep - self._number) % num_seats == 0:
                     held.append(item)
                 # Only after each seat has had its row, so that a stream's checkpoint suits all.
@@ -138,7 +145,9 @@ class SeatOrderedStream(IterableDataset[Any]):
         if name.startswith("__") or name == "_stream":  # as while it is unpickled in a worker
             raise AttributeError(name)
         found = getattr(self._stream, name)
-        return (lambda epoch: found(self._first_epoch + epoch)) if name == "set_epoch" else found
+        if name == "set_epoch":
+            return lambda epoch: found(self._first_epoch + epoch)
+        return found
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._stream, name, value)  # a `worker_init_fn` may choose the worker's part so

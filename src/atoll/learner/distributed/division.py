@@ -205,8 +205,10 @@ class Division:
             return blocks, counts, first % ALIGN, None
         numbers = torch.arange(part.start, part.stop, ALIGN, device=HOST)
         starts, ends = (box.position(numbers + more) + shift for more in (0, ALIGN - 1))
-        if not (part.numel % ALIGN or (starts % ALIGN).any() or (ends - starts >= ALIGN).any()):
-            return starts // ALIGN, torch.full_like(starts, ALIGN), 0, None  # columns, in blocks
+        is_aligned = part.numel % ALIGN == 0 and not (starts % ALIGN).any()
+        if is_aligned and (ends - starts < ALIGN).all():  # columns that fill whole blocks
+            return starts // ALIGN, torch.full_like(starts, ALIGN), 0, None
+        # Otherwise the slice is interleaved with other processes' values, and needs a mask.
         positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + shift
         blocks, inverse, counts = torch.unique_consecutive(positions // ALIGN, True, True)
         mask = torch.zeros(len(blocks) * ALIGN, dtype=torch.bool, device=HOST)

@@ -127,12 +127,8 @@ class ModelShard:
                     encode_range(file.codec, own, file.arrays, start)
                     _keep_shared(portion, start, own, shared)
             if not file.is_finite():
-                names = (
-                    placed.slice.name
-                    for placed in portion.placed
-                    if copied and _has_non_finite(copied[placed.slice])
-                )
-                raise NotFiniteError(f"{next(names, 'a tensor')} has infinite or NaN values")
+                name = _name_of_non_finite(portion, copied)
+                raise NotFiniteError(f"{name} has infinite or NaN values")
             found.append(Encoded(file, shared))
         return found
 
@@ -294,5 +290,9 @@ def _decoded(file: TileFile, at: slice) -> Tensor:
     return decode_range(file.codec, file.arrays, at.start, at.stop)
 
 
-def _has_non_finite(values: Tensor) -> bool:
-    return not bool(values.to(HOST).isfinite().all())
+def _name_of_non_finite(portion: Portion, copied: Staging | None) -> str:
+    """The name of the portion's first tensor with infinite or NaN values, for an error message."""
+    for placed in portion.placed:
+        if copied and not copied[placed.slice].to(HOST).isfinite().all():
+            return placed.slice.name
+    return "a tensor"

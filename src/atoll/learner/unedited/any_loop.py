@@ -99,8 +99,10 @@ class AnyLoop:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Join, once all optimizers are known."""
-        if not self.is_responsible or (self._learner is not None and optimizer in self._trained):
+        if not self.is_responsible:
             return
+        if self._learner is not None and optimizer in self._trained:
+            return  # an ordinary step after joining
         trained = trained_by(optimizer)
         if not trained:
             return  # it optimizes something else, such as an adversarial input

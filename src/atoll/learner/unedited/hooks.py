@@ -39,7 +39,9 @@ def watch_optimizers(torch: ModuleType) -> None:
             _any_loop().before_step(optimizer)
 
     def may_be_any_loop() -> bool:
-        return not _has_trainer and (not _has_learner() if _loop is None else _loop.is_responsible)
+        if _has_trainer:
+            return False
+        return not _has_learner() if _loop is None else bool(_loop.is_responsible)
 
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
     _forward_warnings()

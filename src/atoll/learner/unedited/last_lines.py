@@ -60,21 +60,30 @@ class LastLines:
         """Whether it is decided which model the last lines get."""
         self._has_evaluated = False
         """Whether the model has been evaluated since its last step."""
+        self._may_wait = self._has_ranks = False
+        """The argument of `watch`, and whether the site had several processes then."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Look out for the first evaluation or save after the loop."""
-        atexit.register(self._warn_if_not_merged)  # this runs before the learner's own handler
-        if not may_wait:
-            return
-        has_ranks = torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1
-        atexit.register(self._finish_if_last_lines_failed, has_ranks)
-        if has_ranks:
-            return
+        distributed = torch.distributed
+        self._may_wait = may_wait
+        self._has_ranks = (
+            may_wait and distributed.is_initialized() and distributed.get_world_size() > 1
+        )
+        # Exit handlers run in reverse order, and the learner registered its own while it joined.
+        atexit.register(self._at_exit)
+        if may_wait and not self._has_ranks:
+            self._install_hooks(models)
+
+    def _install_hooks(self, models: Sequence[nn.Module]) -> None:
+        """Call `_before_use` before each evaluation, save and load of these models."""
         for model in models:
+            # The learner removes this hook when it closes. It would break `torch.jit.script`.
             handle = not_copied(model.register_forward_pre_hook(self._before_forward))
-            self._learner.hooks.append(handle)  # it would be in the way of `torch.jit.script`
-            # The other hooks stay, because the learner closes while torch goes through them. A
-            # script that goes back to its best checkpoint must get that, and not send it as work.
+            self._learner.hooks.append(handle)
+            # These two hooks stay, because the learner may close while torch iterates over them.
+            # Loading counts as a use: a script that goes back to its best checkpoint must end up
+            # with that checkpoint, and must not send the difference to the syncer as work.
             not_copied(model.register_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
             not_copied(model.register_load_state_dict_pre_hook(self._before_use))  # type: ignore[no-untyped-call]
         wrap(torch, "save", self._save)
@@ -92,7 +101,7 @@ class LastLines:
 
     def leave(self) -> None:
         """Send the remaining work, and don't wait for the final model."""
-        self._warn_if_not_merged()
+        self._keep_own_model()
         self._learner.close()
 
     def _save(self, original: Callable[..., None], *args: Any, **options: Any) -> None:
@@ -114,10 +123,11 @@ class LastLines:
         if self._is_model_chosen or _this_thread() != self._training_thread:
             return
         is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
-        if self._loop is not None and not is_crashing and self._loop.has_ended:
-            self._is_model_chosen = True
-            with torch.inference_mode(False):
-                self._install_final_model()
+        if self._loop is None or is_crashing or not self._loop.has_ended:
+            return
+        self._is_model_chosen = True  # first, because what follows may trigger the hooks again
+        with torch.inference_mode(False):
+            self._install_final_model()
 
     def _install_final_model(self) -> None:
         learner = self._learner
@@ -131,23 +141,32 @@ class LastLines:
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
 
-    def _finish_if_last_lines_failed(self, has_ranks: bool) -> None:
-        """A mistake after the loop mustn't make `atoll run` start the whole loop again."""
+    def _at_exit(self) -> None:
+        """The only exit handler of this class. It runs while the learner is still open."""
+        if self._may_wait and not self._is_model_chosen and self._has_crashed_after_loop():
+            self._finish_despite_crash()
+        self._keep_own_model()
+
+    def _has_crashed_after_loop(self) -> bool:
+        """Whether the process is exiting because of an exception in the lines after the loop."""
         error = getattr(sys, "last_value", None)
-        if self._is_model_chosen or self._loop is None or not isinstance(error, Exception):
-            return
-        # An error may come from a handler for one inside the loop.
-        if not all(map(self._loop.had_ended_at, _with_contexts(error))):
-            return
+        if self._loop is None or not isinstance(error, Exception):
+            return False
+        # Check the whole chain: the error may come from a handler for an error inside the loop.
+        return all(map(self._loop.had_ended_at, _with_contexts(error)))
+
+    def _finish_despite_crash(self) -> None:
+        """Report that training is done, so that `atoll run` doesn't run the whole loop again."""
         site.report(self._learner.part_done())
-        if has_ranks:  # the others may be gone, so this one can't send its last work
+        if self._has_ranks:  # the other processes may be gone, so the last work can't be sent
             return
         self._learner.close()
         with suppress(SystemExit):  # it is sent home, and is exiting anyway
             await_end(self._learner, "")
             site.report(RunEnded())
 
-    def _warn_if_not_merged(self) -> None:
+    def _keep_own_model(self) -> None:
+        """Stop waiting for the final model. Warn if the script has ended normally without it."""
         has_crashed = hasattr(sys, "last_value")
         if not (self._is_model_chosen or self._learner.is_closed or has_crashed):
             log.warning(explain(NOT_MERGED, site.audience()))

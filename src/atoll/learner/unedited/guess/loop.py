@@ -45,7 +45,7 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     else:
         data = replace(data_of(watched.loader), batch_size=watched.batch_size)
     accumulation = corrections.accumulation or _accumulation()
-    num_batches = min(LARGEST_BUDGET, (script and script.num_steps) or 0)
+    num_batches = min(LARGEST_BUDGET, script.num_steps or 0) if script else 0
     job = Job(
         data,
         accumulation,

@@ -86,22 +86,25 @@ class ScriptLoop:
         return self._has_ended_at(walk_tb(error.__traceback__))
 
     def _has_ended_at(self, locations: Iterable[_Location]) -> bool:
-        for frame, number in _in_script(locations):
-            line = _line_at(frame.f_code, number)
-            if line is None:
-                return False
-            continuing = [loop for loop in line.loops if not _is_in_last_iteration(loop, frame)]
-            has_trained = number > self.lines.get(frame.f_code, 0)
-            if self.loops & {*(continuing if has_trained else line.loops)}:
-                return False
-            first_ahead = continuing[0].lineno if continuing else number + 1
-            ahead = (call for call in line.calls if call.lineno >= first_ahead)
-            if any(
-                _name_of(call) in self.training_functions and _may_train(call, frame)
-                for call in ahead
-            ):
-                return False
-        return True
+        return not any(self._may_train_again(*location) for location in _in_script(locations))
+
+    def _may_train_again(self, frame: FrameType, number: int) -> bool:
+        """Whether a function that is at line `number` may still lead to an optimizer step."""
+        line = _line_at(frame.f_code, number)
+        if line is None:
+            return True  # without the source, we can't rule it out
+        continuing = [loop for loop in line.loops if not _is_in_last_iteration(loop, frame)]
+        # Below the line that trains, a loop's last iteration has no step left. Above, it has one.
+        is_below_step = number > self.lines.get(frame.f_code, 0)
+        if not self.loops.isdisjoint(continuing if is_below_step else line.loops):
+            return True
+        # Is there still a call to a training function? A loop that continues repeats its body.
+        first_ahead = continuing[0].lineno if continuing else number + 1
+        return any(
+            _name_of(call) in self.training_functions and _may_train(call, frame)
+            for call in line.calls
+            if call.lineno >= first_ahead
+        )
 
 
 def read_loop() -> ScriptLoop | None:
