@@ -1,4 +1,4 @@
-"""The adapters for other libraries' trainers. They only use Atoll's public names, as yours would.
+"""Adapters for other libraries' trainers. They only use Atoll's public API, as your own would.
 
-Each module imports the library it is named after, so import only the one that you need.
+Each module imports the library it is named after, so import only the module that you need.
 """

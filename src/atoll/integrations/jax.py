@@ -1,8 +1,9 @@
 """`join` for JAX training loops, where each step returns the parameters as a new pytree.
 
-The learner works on a copy in host memory. When a step copies or installs a fragment, the
-fragment's tensors move between the device and that copy, so the step waits for the device. So do
-the two steps after an install that is checked (`learner/spot_checks.py`). Other steps don't wait.
+The learner works on a torch copy of the parameters in host memory. When a step sends or receives a
+fragment (a group of the model's tensors), those tensors move between the device and that copy, so
+the step waits for the device. The two steps after a spot-checked install wait too
+(`learner/spot_checks.py`). Other steps don't wait.
 
 JAX and PyTorch learners can train the same model if `to_run` returns the names and shapes of the
 PyTorch model.
@@ -43,8 +44,8 @@ def join(
     """Join a run. Returns the learner and the run's current parameters.
 
     With a `job`, the sites divide its length and its batch: the loop has to use the accumulation in
-    `learner.assignment`. Read its rows with `learner.batches`, and get each step's rate from
-    `learner.scaled`. Without a job, the run needs a length of its own.
+    `learner.assignment`. Read its samples with `learner.batches`, and get each step's learning rate
+    from `learner.scaled`. Without a job, the run needs a length of its own.
 
     `to_run` maps your parameters to the names and shapes that the run uses, for example those of a
     PyTorch model. It may transpose, reshape, split and concatenate arrays, but it must not change
@@ -69,7 +70,9 @@ def join(
 
 
 class JaxLearner:
-    """What `join` returns. `batches` and `scaled` are those of `learner`, which has the rest."""
+    """The learner that `join` returns. Its attribute `learner` is the underlying `atoll.Learner`,
+    to which `batches` and `scaled` are forwarded.
+    """
 
     def __init__(
         self,
@@ -122,9 +125,10 @@ class JaxLearner:
         return self.learner.data_seed
 
     def _refresh(self, names: Sequence[str]) -> None:
-        """Update the copies of these tensors, which are about to be read or written.
+        """Copy these tensors from the device to the host copy, which the learner is about to use.
 
-        Only once in a step: a tensor may be in two fragments, and have the first one's new values.
+        Each tensor is copied only once per step. A tensor may be split over two fragments, and a
+        second copy would overwrite what was just installed for the first.
         """
         names = [name for name in names if name not in self._refreshed]
         self._refreshed = tuple(sorted({*self._refreshed, *names}))
@@ -132,7 +136,7 @@ class JaxLearner:
             self._copies[name].copy_(_to_torch(array))
 
     def with_copies(self, params: Params, names: tuple[str, ...]) -> Params:
-        """The parameters, with these tensors replaced by their copies."""
+        """The parameters, with the named tensors replaced by their values in the host copy."""
         if not names:
             return params
         new = {name: jnp.from_dlpack(self._copies[name].clone()) for name in names}

@@ -1,8 +1,8 @@
 """A callback that turns Lightning's `Trainer` into a learner.
 
-It joins at the start of `fit`, or once a strategy has loaded its checkpoint.
-The run takes its length from `max_epochs` or `max_steps`, and then decides when training ends.
-Lightning validates and saves the merged model.
+The site joins at the start of `fit`, or later if the strategy loads its checkpoint later. The run
+takes its length from `max_epochs` or `max_steps`, and then decides when training ends. Lightning
+validates and saves the merged model.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 
-# Lightning has two names, and refuses a callback made for the other one.
+# Lightning is published as two packages, and each refuses the other's callbacks.
 if not TYPE_CHECKING and "pytorch_lightning" in sys.modules and "lightning" not in sys.modules:
     from pytorch_lightning import Callback, LightningModule, Trainer, strategies
 else:
@@ -37,7 +37,7 @@ NAMES = (
     *(f"fit_loop.{name}" for name in ("max_epochs", "min_epochs")),
     *(f"fit_loop.epoch_loop.{name}" for name in ("max_steps", "min_steps")),
 )
-"""What we need of a Trainer. `check_names` has the rest."""
+"""The attributes of a Trainer that this adapter uses. `check_names` checks these and a few more."""
 
 
 class AtollCallback(Callback):
@@ -57,15 +57,16 @@ class AtollCallback(Callback):
         """Undoes what was changed in the script's own objects."""
         self._has_stepped = False
         self._config_steps = self._config_epochs = 0
-        """The length in the config; 0 if it has none."""
+        """The length in the config, in steps and in epochs; 0 if it has none."""
         self._resumed_at = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
         self._shared_loaders: object = None
         self._epoch_schedulers: list[Any] = []
-        """The schedulers that count epochs, and follow the run."""
+        """The schedulers that count epochs and follow the run's progress."""
         self._val_check_batch: Any = None
-        """Lightning's own. `_num_validations` counts those of this epoch that have been due."""
+        """The trainer's original `val_check_batch`: the number of batches between validations."""
         self._num_validations = 0
+        """How many validations have been due in this epoch."""
 
     @property
     def learner(self) -> atoll.Learner:
@@ -73,7 +74,7 @@ class AtollCallback(Callback):
         return self._site.learner
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """State the job, divide the accumulation, and join."""
+        """Describe the job to the run, divide the accumulation, and join."""
         check_names(trainer)
         self._shared_loaders = None
         move_checkpoints(trainer)  # a default folder has only just been chosen
@@ -88,7 +89,7 @@ class AtollCallback(Callback):
             self._join(trainer, pl_module)
 
     def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Load the run's current parameters into the model."""
+        """Join the run, and load its current parameters into the model."""
         # Lightning counts the steps of all optimizers, also for `max_steps`.
         num_optimizers = max(1, len(trainer.optimizers)) if self._site.job.epochs else 1
         steps_done = self._resumed_at[1] // num_optimizers
@@ -111,14 +112,16 @@ class AtollCallback(Callback):
     def _log(
         self, original: Callable[..., None], metrics: Mapping[str, float], step: int | None = None
     ) -> None:
-        """Log on the axis that all sites share, with Atoll's own figures."""
+        """Wraps a logger's `log_metrics` to use the run's step, and to add Atoll's own metrics."""
         run_step, length = self._site.run_step
         original({**metrics, **self._site.figures}, run_step if length else step)
 
     def on_load_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
-        """A site may have gone beyond the config's length. Lightning would refuse to resume."""
+        """Note where the checkpoint is. A site may have trained beyond the config's length, and
+        Lightning would refuse to resume unless its limits are raised.
+        """
         self._resumed_at = checkpoint.get("epoch", 0), checkpoint.get("global_step", 0)
         if trainer.state.fn == "fit" and trainer.strategy.restore_checkpoint_after_setup:
             _raise_limits(trainer, *self._resumed_at)
@@ -138,7 +141,7 @@ class AtollCallback(Callback):
                 self._epoch_schedulers.append(config.scheduler)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Lightning may have made a new loader, and a restarted site is some epochs behind."""
+        """Share any new loader, and advance a restarted site's epoch counter to the run's epoch."""
         self._share(trainer)
         self._num_validations, epochs = 0, trainer.fit_loop.epoch_progress.current
         behind = max(0, int(self._site.epoch or 0) - trainer.current_epoch)
@@ -146,14 +149,15 @@ class AtollCallback(Callback):
             setattr(epochs, name, getattr(epochs, name) + behind)
 
     def _share(self, trainer: Trainer) -> None:
+        """Make the training loaders yield this site's batches, unless they already do."""
         loaders = trainer.fit_loop._combined_loader  # noqa: SLF001
         if loaders is not self._shared_loaders:
             self._shared_loaders, self._val_check_batch = loaders, trainer.val_check_batch
-            # Of several, the job names none, so each gets an order of this site's own.
+            # With several loaders, the job describes none, so each is only shuffled per site.
             for loader in loaders.flattened:
                 if isinstance(loader, DataLoader):
                     self._site.share(loader)
-            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # it has begun to read
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001  # restart its iterator
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -181,13 +185,18 @@ class AtollCallback(Callback):
             if not self._site.step(loss=loss):
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0
-            for scheduler in self._epoch_schedulers:  # an epoch of the site's own may end too late
+            for scheduler in self._epoch_schedulers:  # don't wait for the site's epoch to end
                 scheduler.step()
         self._schedule_validation(trainer, batch_idx)
         _raise_limits(trainer, trainer.current_epoch, trainer.global_step)
 
     def _schedule_validation(self, trainer: Trainer, batch_idx: int) -> None:
-        """Lightning validates after so many batches of an epoch, which a site may never reach."""
+        """Make Lightning validate after this batch if the run has reached the next validation
+        point.
+
+        Lightning counts this site's batches in an epoch. But a site only trains on a share of the
+        epoch, so it might never reach `val_check_batch`.
+        """
         epoch, interval = self._site.epoch, self._val_check_batch
         if epoch is None or trainer.check_val_every_n_epoch is None or not interval:
             return
@@ -205,7 +214,7 @@ class AtollCallback(Callback):
             self._site.pause("evaluation")
 
     def on_validation_batch_end(self, *_: object, **__: object) -> None:
-        """A validation may take any time, as long as it goes on."""
+        """Show that the site is alive, so that a long validation isn't taken for a hang."""
         self._site.keep_alive()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -249,18 +258,20 @@ def check_names(trainer: Trainer) -> None:
 
 
 def _num_batches(trainer: Trainer) -> Any:
-    """Those of an epoch on one machine; infinite for a stream."""
+    """The batches in one epoch without Atoll; infinite for an `IterableDataset` without a
+    length.
+    """
     return max(1, trainer.num_training_batches)
 
 
 def _steps_of(trainer: Trainer) -> int:
-    """The config's length, or 0. Lightning creates the data loaders to count their batches."""
+    """The config's length in steps, or 0. Lightning creates the data loaders to count them."""
     steps = trainer.estimated_stepping_batches
     return int(steps) if 0 < steps < math.inf else 0
 
 
 def _job_of(trainer: Trainer, config_steps: int) -> atoll.Job:
-    trainer.fit_loop.setup_data()  # with only `max_steps`, it has had no need for its loaders yet
+    trainer.fit_loop.setup_data()  # with only `max_steps`, Lightning hasn't created the loaders yet
     data = atoll.data_of(trainer.train_dataloader)
     counts_epochs = config_steps not in (0, trainer.max_steps)
     if counts_epochs:  # `limit_train_batches` may shorten them
@@ -325,9 +336,10 @@ def _show_run_in_bar(bar: Any, step_of_run: Callable[[], tuple[int, int]]) -> No
 
 
 def _raise_limits(trainer: Trainer, epoch: int, step: int) -> None:
-    """Keep Lightning's own limits just ahead. A site may have to make up for others that are away.
+    """Keep `max_epochs` and `max_steps` just ahead of this site, so that Lightning doesn't stop it.
+    A site may have to make up for other sites that are away.
 
-    They aren't simply removed, because modules compute with them.
+    The limits aren't simply removed, because modules use them, for example in their schedules.
     """
     loop = trainer.fit_loop
     if loop.max_epochs is not None and loop.max_epochs >= 0:

@@ -1,7 +1,8 @@
 """Turns torchtitan's `Trainer` into a learner. `atoll run` does this for torchtitan 0.4 and later.
 
-torchtitan has no callbacks, so a few methods of one trainer are wrapped. Its learning rate and its
-end follow the run, and it validates and saves the merged model.
+torchtitan has no callbacks, so this wraps a few methods of one trainer object. The learning rate
+then follows the run's progress, the run decides when training ends, and the trainer validates and
+saves the merged model.
 """
 
 from __future__ import annotations
@@ -26,11 +27,14 @@ NAMES = (
     *("config.optim.max_norm", "config.checkpointer.interval", "config.validator"),
     "metrics_processor.log_validation",
 )
-"""What we need of a Trainer. `TitanLearner` checks those that depend on its version or config."""
+"""The attributes of a Trainer that this adapter uses. `TitanLearner.connect` checks further ones
+that depend on the version or the config."""
 
 
 def continue_curve(logger: Any, curve: str) -> None:
-    """Have this class of TensorBoard logger write to a folder named `curve`, not after the time."""
+    """Patch a TensorBoard logger class to write to a folder named `curve` instead of a timestamp,
+    so that a restarted site continues its curve.
+    """
 
     def renamed(argument: Any) -> Any:
         if not isinstance(argument, str):
@@ -46,7 +50,9 @@ def continue_curve(logger: Any, curve: str) -> None:
 
 
 class TitanLearner:
-    """Call `connect` before `trainer.train()`. It joins once any checkpoint is loaded."""
+    """Connects a trainer to a run. Call `connect` before `trainer.train()`. The site joins after
+    the trainer has loaded any checkpoint.
+    """
 
     def __init__(self, trainer: Any) -> None:
         LIBRARY.require(trainer, *NAMES)
@@ -54,7 +60,8 @@ class TitanLearner:
         self._site = atoll.Site(library=LIBRARY)
         self._is_running = True
         self._expected_calls = {"load_checkpoint"}
-        """The wrapped methods that have to be called before the next step begins."""
+        """The wrapped methods that the trainer still has to call before its next step. If it
+        doesn't, torchtitan has changed, and `_should_continue` raises."""
 
     def connect(self) -> None:
         """Wrap the trainer's methods."""
@@ -107,7 +114,7 @@ class TitanLearner:
         return is_loaded
 
     def _own_batches(self, original: Callable[[Iterable[Any]], Iterator[Any]], loader: Any) -> Any:
-        """All sites read the data in the same order, and each takes its own micro-batches."""
+        """Give the trainer this site's micro-batches, out of a stream that all sites read alike."""
 
         def counted(batches: Iterator[Any]) -> Iterator[Any]:
             for batch in batches:
@@ -125,7 +132,7 @@ class TitanLearner:
         return norm
 
     def _save(self, save: Callable[..., bool], last_step: bool = False) -> bool:
-        """The last step is the run's, not the config's."""
+        """Save the merged model if a checkpoint is due. The run decides which step is the last."""
         asked, last_step = self._config.checkpointer, not self._is_running
         step = self._engine.num_completed_steps
         if asked is None or not (last_step or step % asked.interval == 0):

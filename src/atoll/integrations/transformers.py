@@ -1,9 +1,10 @@
 """A callback that turns the Hugging Face `Trainer` into a learner.
 
-`Trainer` decides when to take a step, evaluate and save. The run decides when it ends. The callback
-states the config's job, divides the batch and the data with the other sites, and makes the learning
-rate, the logs and the progress bar follow the run. `Trainer` evaluates and saves the
-merged model, so early stopping and `load_best_model_at_end` are also based on the merged model.
+`Trainer` still decides when to step, evaluate and save, but the run decides when training ends. The
+callback describes the config to the run as an `atoll.Job`, and divides the batch and the data with
+the other sites. It makes the learning rate, the logs and the progress bar follow the run's
+progress. `Trainer` evaluates and saves the merged model, so early stopping and
+`load_best_model_at_end` are also based on the merged model.
 
 `state.global_step` stays the count of this site's own steps, because resuming depends on it.
 """
@@ -32,7 +33,8 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 import atoll
 
 ENDLESS = 10**9
-"""How many epochs a Trainer is allowed. A site may have to make up for others that are away."""
+"""The number of epochs that the Trainer is given, so that it never stops by itself. A site may have
+to make up for other sites that are away."""
 LIBRARY = atoll.Library("transformers", last_tried="5.27.1")
 ACCELERATE = atoll.Library("accelerate", last_tried="1.16.0")
 NAMES = (
@@ -46,8 +48,9 @@ NAMES = (
     *(f"state.{name}" for name in ("global_step", "max_steps", "num_train_epochs", "epoch")),
     *(f"control.should_{name}" for name in ("training_stop", "evaluate", "save")),
 )
-"""What we need of a Trainer. `check_names` has the rest."""
+"""The attributes of a Trainer that this adapter uses. `check_names` checks these and a few more."""
 SHARING_SIZES = ("tp_size", "cp_size")
+"""The sizes of the kinds of parallelism in which several processes work on the same batch."""
 
 log = logging.getLogger("atoll.learner")
 
@@ -67,11 +70,11 @@ class AtollCallback(TrainerCallback):
     ):
         self._site = atoll.Site(invite, name, options, LIBRARY)
         self._trainer: Any = None
-        """The Trainer, if it has made its scheduler itself, and so can make another."""
+        """The Trainer, if it has created its scheduler itself and so can create another."""
         self._config_steps = self._scheduled_steps = 0
-        """The length in the config, and the one that the scheduler was made for."""
+        """The number of steps in the config, and the number that the scheduler was created for."""
         self._undo = ExitStack()
-        """Gives the Trainer's arguments their own accumulation back."""
+        """Restores the original gradient accumulation in the Trainer's arguments."""
         self._loss: Any = None
         _patch_trainer_class()
 
@@ -83,8 +86,12 @@ class AtollCallback(TrainerCallback):
     def prepare(
         self, trainer: Trainer, args: Any, loader: DataLoader[Any], values_for: Callable[[Any], Any]
     ) -> Any:
-        """State the job and divide the accumulation, before the Trainer builds its loop with
-        `values_for(args)`. Returns those values. The last, `max_steps`, stays the config's.
+        """Describe the job to the run and divide the accumulation, before the Trainer sets up its
+        loop.
+
+        `values_for` calls the Trainer's `set_initial_training_values` with given arguments. Returns
+        the values that the loop should use: `ENDLESS` epochs first, and the config's `max_steps`
+        last.
         """
         self._undo.close()  # the Trainer tries again if it has run out of memory
         check_names(trainer)
@@ -97,7 +104,7 @@ class AtollCallback(TrainerCallback):
         self._undo.callback(setattr, args, "gradient_accumulation_steps", own_accumulation)
         args.gradient_accumulation_steps = assignment.accumulation
         if assignment.reading != "own":
-            args.ignore_data_skip = True  # the run knows which rows have been read
+            args.ignore_data_skip = True  # the run knows which samples have been read
         self._wrap_methods(trainer)
         longer = copy(args)  # a stream's epoch is as long as the training
         longer.max_steps *= assignment.division if args.max_steps > 0 else 1
@@ -114,7 +121,9 @@ class AtollCallback(TrainerCallback):
                 atoll.wrap(callback, "on_step_end", self._with_run_step)
 
     def _training_step(self, original: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Add up the step's loss. The Trainer logs it too rarely to compare the sites' data."""
+        """Wraps `Trainer.training_step` to add up the step's loss. Atoll compares the sites'
+        losses, and the Trainer logs them too rarely for that.
+        """
         self._site.begin_batch()
         loss = original(*args, **more)
         # A CUDA graph overwrites its output in the next micro-batch.
@@ -124,6 +133,7 @@ class AtollCallback(TrainerCallback):
     def _with_run_step(
         self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **more: Any
     ) -> Any:
+        """Call a logging method with a copy of `state` that has the run's step and length."""
         if self._site.has_joined:  # the Trainer may evaluate before it trains
             state = copy(state)
             state.global_step, state.max_steps = self._site.run_step
@@ -197,7 +207,9 @@ class AtollCallback(TrainerCallback):
             self._site.pause("evaluation" if control.should_evaluate else "saving")
 
     def on_prediction_step(self, *_: object, **__: object) -> None:
-        """An evaluation that generates text may never call the model that `watch` sees."""
+        """Show that the site is alive. An evaluation that generates text may never call the module
+        that `Site.watch` has hooked.
+        """
         self._site.keep_alive()
 
     def on_save(
@@ -216,9 +228,9 @@ class AtollCallback(TrainerCallback):
         logs: dict[str, float],
         **_: object,
     ) -> None:
-        """Show the Trainer's metrics on the run's page."""
+        """Show the Trainer's metrics on the run's dashboard."""
         if self._site.has_joined:  # the Trainer may evaluate before it trains
-            # The page only has room for a few metrics, so the most important ones come first.
+            # The dashboard only has room for a few metrics, so put the most important first.
             names = sorted(logs, key=lambda name: not name.startswith(("loss", "eval", "reward")))
             metrics = {name: logs[name] for name in names if is_quality_metric(name, logs[name])}
             self.learner.show(**metrics)
@@ -250,8 +262,10 @@ def check_names(trainer: Trainer) -> None:
 
 @cache
 def _patch_trainer_class() -> None:
-    """Callbacks can neither see their Trainer nor give it more epochs, so wrap the method in which
-    it computes them. Trainers without our callback aren't affected.
+    """Wrap `Trainer.set_initial_training_values`, so that it calls `AtollCallback.prepare`.
+
+    An ordinary callback can neither access its Trainer nor give it more epochs. Trainers without
+    our callback aren't affected.
     """
     if not LIBRARY.is_at_least(4, 50):
         raise atoll.JoinError("AtollCallback needs transformers 4.50 or newer: upgrade it")
@@ -298,7 +312,9 @@ def _job_of(
 
 
 def _is_offloaded(args: TrainingArguments) -> bool:
-    """If we miss that, the batch is divided, which is slower but right."""
+    """Whether the optimizer runs on the CPU. If this misses a case, the batch is divided, which is
+    slower but still correct.
+    """
     zero = getattr(args.deepspeed_plugin, "deepspeed_config", {})
     device = zero.get("zero_optimization", {}).get("offload_optimizer", {}).get("device")
     fsdp = getattr(args, "fsdp_plugin_args", None) or {}
@@ -307,18 +323,20 @@ def _is_offloaded(args: TrainingArguments) -> bool:
 
 
 def _replicas(args: TrainingArguments) -> int:
-    """How many processes read batches of their own. Those that split one model's work don't."""
+    """How many processes read their own batches. Processes that share a batch count as one."""
     config = getattr(args, "parallelism_config", None)
     sharing = [getattr(config, name, 1) or 1 for name in (*SHARING_SIZES, "sp_size")]
     return max(1, int(args.world_size) // math.prod(sharing))
 
 
 def continue_curves(trainer: Trainer, curve: str) -> None:
-    """Replace the defaults that give a restart a new curve, or all sites the same name."""
+    """Make a restarted site continue its TensorBoard or W&B curve, named `curve`. By default, each
+    restart would begin a new curve, or all sites would have the same name.
+    """
     check_names(trainer)
     args = trainer.args
     folder = str(Path(args.output_dir, "runs", curve))
-    # Before version 5, the arguments have the folder, and call the run after `output_dir`.
+    # Before version 5, the folder is `logging_dir`, and the run is named after `output_dir`.
     if re.search(r"runs/[^/]+_\d\d-\d\d-\d\d_[^/]*$", getattr(args, "logging_dir", None) or ""):
         args.logging_dir = folder
     if args.run_name == args.output_dir:
@@ -329,10 +347,12 @@ def continue_curves(trainer: Trainer, curve: str) -> None:
 
 
 def _reschedule(trainer: Trainer, num_steps: int) -> None:
-    """Give the scheduler the shape for a run of this length, so that `warmup_steps` stays true."""
+    """Rebuild the scheduler's curve for a run of this length, so that `warmup_steps` still
+    holds.
+    """
     scheduler = trainer.lr_scheduler
     if not isinstance(scheduler, LambdaLR):
-        return  # it is stretched instead
+        return  # `lr_by_progress` stretches other schedulers instead
     trainer.lr_scheduler = None
     trainer.create_scheduler(num_training_steps=num_steps, optimizer=scheduler.optimizer)
     scheduler.lr_lambdas = trainer.lr_scheduler.lr_lambdas
@@ -341,7 +361,7 @@ def _reschedule(trainer: Trainer, num_steps: int) -> None:
 
 
 def is_quality_metric(name: str, value: object) -> bool:
-    """Whether a metric measures model quality. The run's page already shows times and counts."""
+    """Whether a metric measures model quality. The dashboard already shows times and counts."""
     is_count = name in ("epoch", "total_flos", "num_tokens") or name.startswith("run_")
     is_time = name.endswith(("_runtime", "_per_second", "_time"))
     return isinstance(value, int | float) and not is_count and not is_time

@@ -94,4 +94,4 @@ def test_stream_is_shuffled_anew_if_skipping_would_take_long(
     seat, loader = seated(0, 2, MOST_SKIPPED + 2, stream=Shuffling())
     loader.dataset.set_epoch(1)  # type: ignore[attr-defined]
     assert next(iter(loader)) == 2001 and seat.position > MOST_SKIPPED
-    assert "has read 1000002 rows" in caplog.text
+    assert "has read 1000002 samples" in caplog.text

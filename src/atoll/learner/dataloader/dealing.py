@@ -1,7 +1,12 @@
-"""Deals a site its share of the batches that the script's own loader would yield.
+"""Chooses the batches that a site's training loader yields, so that the sites divide the dataset.
 
-This finds the training loader, and reads its sampler (`passes.py`). `core/workload/dealing.py`
-decides which of the batches the site takes.
+`Site` creates one `Dealer`, and the hook in `sampler_hook.py` asks it for batches. The dealer keeps
+track of which loaders are for training, and runs their samplers with seeds that all sites share
+(`epochs.py`). `core/workload/dealing.py` then selects this site's batches, in one of three ways:
+
+    leased   whole batches, from ranges of samples (leases) that the syncer hands out
+    sliced   this site's slice of every batch
+    own      every batch, shuffled with a seed of this site's own
 """
 
 from __future__ import annotations
@@ -37,29 +42,38 @@ from atoll.learner.dataloader.sampler_hook import (
 from atoll.learner.runtime import LearnerRuntime
 
 PREFETCHED_STEPS = 2
+"""With leases, a loader's prefetching is limited to about this many steps."""
 WHOLE_STEPS = 2
-"""An unedited loop's first batches stay whole, to see later whether its slices are smaller."""
+"""An unedited loop's first steps get whole batches, so that Atoll can check later whether slicing
+makes the model's inputs smaller."""
 
 
 class Dealer:
-    """Call `share` with the training loader, or `follow` for a loop that doesn't say which that is.
-    Then call `stepped` after each step. The learner removes it when it closes.
+    """Provides a site's training batches.
+
+    Call `share` with the training loader, or `follow` for an unedited loop, whose loaders the
+    dealer has to find. Then call `stepped` after each step. The learner calls `remove` when it
+    closes.
     """
 
     def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
         self._hands = WeakKeyDictionary[DataLoader[Any], Hand]()
+        """The state of each loader whose batches the dealer provides."""
         self._main: DataLoader[Any] | None = None
-        """The loader that the job is about. Any other gets an order of this site's own."""
+        """The loader that the job describes. Other loaders are only shuffled with this site's
+        seed.
+        """
         self._models: Sequence[nn.Module] = ()
         self._modes: list[bool] = []
-        """Not every loop trains in `train()` mode. Its mode at the first step is the right one."""
+        """The models' `training` flags at the first step. A batch is only for training if the flags
+        are the same, which also covers loops that train in `eval()` mode."""
         self._stepped_s = 0.0
         self._seed_index: int | None = None
         self._num_adopted = Counter[int]()
-        """By length. Two loaders of one length need different orders."""
+        """How many loaders of each length were adopted, so that each gets a different seed."""
         self.num_prefetched = 0
-        """How many batches the loop may have drawn before it was followed."""
+        """How many batches the loop may have drawn before `follow` was called."""
         self.slicer = Slicer(job, self._heard)
         has_own_epochs = learner.terms.has_length or learner.terms.has_own_data
         self.epochs = Epochs(job, assignment, self._heard, has_own_epochs, learner.progress)
@@ -77,12 +91,12 @@ class Dealer:
 
     @property
     def turn(self) -> int:
-        """The pass of the latest lease."""
+        """The epoch that the main loader's latest lease belongs to."""
         hand = None if self._main is None else self._hands.get(self._main)
         return hand.turn if hand else 0
 
     def share(self, loader: DataLoader[Any]) -> None:
-        """Deal this loader's batches from now on, in place of any earlier one's."""
+        """Make this the main training loader, and provide its batches from now on."""
         self._main = loader = inner_loader(loader)
         self.slicer.num_prefetched = num_prefetched(loader)
         if self._seed_index is None:
@@ -90,7 +104,9 @@ class Dealer:
         self._adopt(loader)
 
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
-        """Deal whichever loaders the loop reads between two steps, beginning with `loader`."""
+        """Provide the batches of any loader that the loop reads while it trains these models,
+        beginning with `loader`.
+        """
         self._models, self._modes = models, [model.training for model in models]
         read = samplers_read()
         indexed = [watched for watched in read if not is_stream(watched.loader)]
@@ -103,7 +119,7 @@ class Dealer:
             self.share(cast(DataLoader[Any], loader))
 
     def stepped(self) -> None:
-        """A loop may read several loaders, or make a new one for each epoch or shard."""
+        """Call this after each step."""
         since_s, self._stepped_s = self._stepped_s, time.monotonic()
         self.epochs.stepped(self._learner.progress)
         if self._is_following:
@@ -126,18 +142,18 @@ class Dealer:
             self._adopt(loader)
 
     def remove(self) -> None:
-        """The script may use its loader again."""
+        """Give the loaders their original behaviour back."""
         sampler_hook.dealers[:] = [dealer for dealer in sampler_hook.dealers if dealer is not self]
         self._undo.close()
 
     # ------------------------------------------------------------ for the hook
 
     def knows(self, loader: DataLoader[Any]) -> bool:
-        """See `DealerProtocol`."""
+        """Whether the dealer provides this loader's training batches."""
         return loader in self._hands
 
     def trains_on(self, watched: WatchedSampler) -> bool:
-        """See `DealerProtocol`."""
+        """Whether the batch that this sampler is about to yield is for training."""
         is_in_training_mode = [model.training for model in self._models] == self._modes
         if not (torch.is_grad_enabled() and is_in_training_mode):
             return False
@@ -148,13 +164,14 @@ class Dealer:
         return self.knows(loader)
 
     def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
-        """See `DealerProtocol`."""
+        """This site's remaining batches of an epoch, of which `first` have been drawn."""
         hand = self._hands[watched.loader]
         if hand.leases is not None:
             return hand.leased_epoch(first, self.epochs)
         return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_pass(first)
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
+        """Begin to provide a loader's batches, and request leases for them if the run has any."""
         learner, job, length = self._learner, self._job, length_of(loader)
         batch_samples = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
         self._num_adopted[length] += 1
@@ -177,8 +194,9 @@ class Dealer:
         )
 
     def _limit_prefetching(self, loader: DataLoader[Any]) -> None:
-        """A prefetched batch is leased, and nobody reads it if the run ends first. axolotl draws
-        256 ahead, which may be a whole epoch.
+        """Lower the loader's `prefetch_factor`. A prefetched batch is already leased to this site,
+        so no site trains on it if the run ends first. axolotl prefetches 256 batches, which may be
+        a whole epoch.
         """
         own = loader.prefetch_factor
         if own is not None:
@@ -189,8 +207,11 @@ class Dealer:
             self._undo.callback(setattr, loader, "prefetch_factor", own)
 
     def _choose_seed_index(self, sampler: Any) -> int:
-        """A site's processes need the same seed if the sampler gives each its own part. But some
-        scripts rely on different seeds instead. So keep apart those that only a seed sets apart.
+        """A number to add to this process's sampler seed. All processes call this together.
+
+        With a `DistributedSampler`, all of a site's processes need the same seed, so all get 0. But
+        some scripts use a plain sampler, and rely on a different seed in each process to get
+        different batches. Those processes get different numbers.
         """
         learner = self._learner
         if learner.data_group.num_groups == 1:

@@ -1,14 +1,16 @@
-"""Draws the passes of any sampler in such a way that they only depend on a seed of ours.
+"""Runs any sampler so that the order of each epoch depends only on a seed that Atoll chooses.
 
-The sampler decides what a batch is: it may group rows by length, pack them, or avoid duplicates.
-Atoll knows none by name, and only uses what all have in common. While the sampler draws:
+Sites can only divide an epoch if they all see the same order (`dealing.py`). The sampler still
+decides what a batch is: it may group samples by length, pack them, or avoid duplicates. Atoll has
+no code for specific samplers. Instead, while a sampler runs:
 
-    it has been told `set_epoch(pass)`, if it has that method
-    the global generators of Python, NumPy and torch are seeded with our seed and the pass
-    torch uses a generator of ours wherever the sampler passes its own
+    `set_epoch(epoch)` has been called on it, if it has that method
+    the global generators of Python, NumPy and torch are seeded from our seed and the epoch
+    a `generator=` argument to a torch function is replaced by a generator with such a seed
 
-So torch's samplers shuffle alike at two sites, even with other seeds, batch sizes or numbers of
-processes. Any other generator, such as a `random.Random`, keeps the seed that the script gave it.
+So torch's samplers shuffle identically at two sites, even if the sites have different seeds, batch
+sizes or numbers of processes. Any other generator, such as a `random.Random`, keeps the seed that
+the script gave it.
 """
 
 from __future__ import annotations
@@ -25,12 +27,14 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 CHUNK_BATCHES = 16
-"""So many batches are drawn at once, because swapping the generators takes a while."""
+"""How many batches are drawn at once, because swapping the generators is slow."""
 RandomStates = tuple[Any, Any, torch.Tensor]
 
 
 class SeededEpochs:
-    """A sampler's batches, by pass and number. Going back within a pass draws it again."""
+    """A sampler's batches, by epoch and batch number. Going back within an epoch reruns the sampler
+    from the start of that epoch.
+    """
 
     def __init__(self, sampler: Any, seed: str) -> None:
         self._sampler, self._seed = sampler, seed
@@ -43,7 +47,7 @@ class SeededEpochs:
         self._generators = _SeededGenerators(seed)
 
     def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
-        """The batches of a pass from `first` up to `stop`, or as many as the sampler has."""
+        """Yield an epoch's batches from number `first` up to `stop`, or until the sampler ends."""
         number = first
         while number < stop:
             if epoch != self._epoch or number < self._first:
@@ -72,7 +76,7 @@ class SeededEpochs:
         num_skipped = number - self._first - len(self._drawn)
         with self._seeded():
             batches = islice(self._source, num_skipped, num_skipped + CHUNK_BATCHES)
-            # A sampler may fill the same list again.
+            # Copy each batch, because a sampler may reuse its list.
             self._drawn = [batch[:] if type(batch) is list else batch for batch in batches]
         self._first = number
 
@@ -87,7 +91,9 @@ class SeededEpochs:
 
 
 class _SeededGenerators(TorchFunctionMode):
-    """Gives each call a new generator, so that a longer draw in one process shifts no other."""
+    """Replaces the `generator` argument of torch functions. Each call gets a newly seeded
+    generator, so that its result doesn't depend on how many numbers earlier calls drew.
+    """
 
     def __init__(self, seed: str) -> None:
         super().__init__()
@@ -106,7 +112,7 @@ class _SeededGenerators(TorchFunctionMode):
 
 @contextmanager
 def seeded(seed: str) -> Iterator[None]:
-    """Seed the global generators for this block, and give the script its own back afterwards."""
+    """Seed the global generators for this block, and restore their state afterwards."""
     saved = _swap(_states_for(seed))
     try:
         yield
@@ -121,6 +127,7 @@ def _states_for(seed: str) -> RandomStates:
 
 
 def _swap(states: RandomStates) -> RandomStates:
+    """Set the states of the global generators, and return their previous states."""
     before = random.getstate(), np.random.get_state(), torch.get_rng_state()
     random.setstate(states[0])
     np.random.set_state(states[1])

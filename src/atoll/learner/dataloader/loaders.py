@@ -1,4 +1,8 @@
-"""The facts about a DataLoader."""
+"""Describes a training `DataLoader` for the syncer: its batch size, its length and its dataset.
+
+The description (`Data`) includes a fingerprint of the dataset, a hash of its size and a few
+samples. The syncer compares fingerprints to find out whether two sites have the same dataset.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ log = logging.getLogger("atoll.learner")
 
 
 def data_of(loader: DataLoader[Any]) -> Data:
-    """The facts about a training loader. This reads a few rows, to tell data sets apart."""
+    """Describe a training loader. This reads a few samples, to tell datasets apart."""
     if not isinstance(loader, DataLoader):  # such as several loaders, or a list of batches
         return Data(num_batches=length_of(loader))  # type: ignore[unreachable]
     check_names(loader)
@@ -43,7 +47,7 @@ def data_of(loader: DataLoader[Any]) -> Data:
 
 
 def check_names(loader: object = None) -> None:
-    """These are all the private names that sharing a loader's rows depends on."""
+    """Raise JoinError if torch or accelerate lacks a private name that dividing the data needs."""
     TORCH.require(DataLoader, HOOK)
     if any(kind.__module__.startswith("accelerate.") for kind in type(loader).__mro__):
         ACCELERATE.require(loader, "base_dataloader")
@@ -53,7 +57,7 @@ def check_names(loader: object = None) -> None:
 
 
 def length_of(collection: Any) -> int:
-    """0 if it has none."""
+    """`len(collection)`, or 0 if it has no length."""
     try:
         return len(collection)
     except (TypeError, NotImplementedError, OverflowError):
@@ -61,14 +65,17 @@ def length_of(collection: Any) -> int:
 
 
 def inner_loader(loader: DataLoader[Any]) -> Any:
-    """The loader that really reads: accelerate's has another inside."""
+    """The loader that actually reads the data: accelerate's loaders wrap another loader."""
     return getattr(loader, "base_dataloader", loader)
 
 
-@torch.no_grad()  # or this loader would seem to train
+@torch.no_grad()  # otherwise the hook would take this loader for the training loader
 def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
-    """If the loader has workers, only a worker may read rows. Some data sets open their file at the
-    first read, and workers that are forked afterwards would share its position.
+    """Compute the `fingerprint` of a loader's dataset, in a worker process if the loader uses
+    workers.
+
+    Some datasets open their file on the first read. If that happened in the main process, all
+    workers that are forked later would share one file position.
     """
     if not loader.num_workers:
         return fingerprint(loader.dataset)
@@ -77,14 +84,16 @@ def _fingerprint_in_worker(loader: DataLoader[Any]) -> tuple[int, str, bool]:
         batch_size=None,
         num_workers=1,
         multiprocessing_context=loader.multiprocessing_context,
-        generator=torch.Generator(),  # or it would draw from the script's random numbers
+        generator=torch.Generator(),  # don't consume the script's random numbers
     )
     ((num_samples, digest, is_stable),) = worker
     return num_samples, digest, is_stable
 
 
 class _OnlyFingerprint(IterableDataset[Any]):
-    """A stream, because trainers such as axolotl replace how torch fetches rows by their index."""
+    """Yields a dataset's fingerprint as its only item. It is an `IterableDataset` because trainers
+    such as axolotl patch how torch fetches samples by index.
+    """
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -94,9 +103,11 @@ class _OnlyFingerprint(IterableDataset[Any]):
 
 
 def fingerprint(dataset: Any) -> tuple[int, str, bool]:
-    """The number of rows, a digest of a few of them, and whether a second reading agrees.
+    """The number of samples, a digest of a few of them, and whether a second read gives the same
+    digest.
 
-    Rows that we can't read have no digest: two data sets of one size would seem to be the same.
+    If the samples can't be read, the digest is empty. A digest of the size alone would make two
+    datasets of the same size look identical.
     """
     num_samples = length_of(dataset)
     digest = _digest_of(dataset, num_samples) if num_samples else ""
@@ -105,7 +116,7 @@ def fingerprint(dataset: Any) -> tuple[int, str, bool]:
 
 def _digest_of(dataset: Any, num_samples: int) -> str:
     digest = hashlib.sha256(str(num_samples).encode())
-    # Rows may be augmented at random. With the same seeds, the same data gives the same digest.
+    # Samples may be augmented at random. With the same seeds, the same data gives the same digest.
     try:
         with seeded("digest"):
             for index in range(0, num_samples, max(1, num_samples // NUM_HASHED_SAMPLES)):
@@ -135,4 +146,4 @@ def _bytes_of(sample: object) -> Iterator[bytes]:
     elif isinstance(sample, PurePath | date | timedelta | Decimal):
         yield str(sample).encode()
     else:
-        raise TypeError(f"a row contains a {type(sample).__name__}")
+        raise TypeError(f"a sample contains a {type(sample).__name__}")

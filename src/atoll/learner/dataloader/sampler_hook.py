@@ -1,16 +1,16 @@
-"""The one hook into data loading.
+"""Patches `DataLoader`, so that Atoll can choose which samples go into a site's batches.
 
-Every iterator of a `DataLoader` asks the property `_index_sampler` for the indices of its batches,
-and gets a `WatchedSampler` instead:
+Every iterator of a `DataLoader` gets the indices of its batches from the private property
+`_index_sampler`. With the patch, that property returns a `WatchedSampler`:
 
-    iter(loader) -> WatchedSampler -> the site's `Dealer`, while the loader trains (`dealing.py`)
-                          -> the loader's own sampler, before joining and for an evaluation
+    iter(loader) -> WatchedSampler -> the site's `Dealer`, for training batches (`dealing.py`)
+                                   -> the original sampler, before joining and for evaluation
 
-accelerate, torchdata and other subclasses all go through that property. The loader and its sampler
-stay as they are, so `len(loader)` never changes.
+The subclasses of accelerate, torchdata and others all use that property. The loader and its sampler
+aren't modified, so `len(loader)` never changes. This is Atoll's only hook into data loading.
 
 In an unedited loop, the training loader is only known at the first step, so all loaders are watched
-until then. `atoll run` imports this file into every process, so it needs nothing but torch.
+until then. `atoll run` imports this file into every process, so it may only import torch.
 """
 
 from __future__ import annotations
@@ -30,32 +30,35 @@ _END = object()
 
 
 class DealerProtocol(Protocol):
-    """What this file needs of `dealing.Dealer`."""
+    """The methods of `dealing.Dealer` that the hook calls."""
 
     def knows(self, loader: DataLoader[Any]) -> bool:
-        """Whether its iterators have to be watched."""
+        """Whether the dealer provides this loader's training batches."""
 
     def trains_on(self, watched: WatchedSampler) -> bool:
-        """Whether the batch that is drawn now is for training."""
+        """Whether the batch that this sampler is about to yield is for training."""
 
     def batches(self, watched: WatchedSampler, first: int) -> Iterator[Any]:
-        """The rest of an epoch, of which `first` batches have been drawn."""
+        """This site's remaining batches of an epoch, of which `first` have been drawn."""
 
 
 dealers: list[DealerProtocol] = []
-"""That of the site that has joined, if any."""
+"""The joined site's dealer; empty before joining."""
 _watchers: list[Callable[[], bool]] = []
+"""The function that was passed to `watch`, if any."""
 _live_samplers = WeakSet["WatchedSampler"]()
-"""Those whose iterator still exists."""
+"""The watched samplers whose iterator still exists."""
 
 
 class WatchedSampler:
-    """Stands in for a loader's own sampler of batches."""
+    """Replaces a loader's batch sampler. It records when the loop reads from the loader, and yields
+    the dealer's batches if they are for training.
+    """
 
     def __init__(self, loader: DataLoader[Any], original: Any) -> None:
         self.loader, self.original = loader, original
         self.batch_size = 1
-        """The size of its largest batch so far."""
+        """The size of the largest batch so far."""
         self.read_s = 0.0
         """When the loop last took a batch with gradients enabled; 0 if it hasn't yet."""
         self.is_exhausted = False
@@ -67,7 +70,7 @@ class WatchedSampler:
         if self.loader.num_workers or is_stream(self.loader):
             from atoll.learner.join import forget_common_seed
 
-            forget_common_seed()  # they take their random numbers along
+            forget_common_seed()  # workers and streams are about to copy the random state
         self.is_exhausted = False
         _live_samplers.add(self)
         return self._draw()
@@ -95,14 +98,14 @@ class WatchedSampler:
 
 
 def watch(is_wanted: Callable[[], bool]) -> None:
-    """Watch all iterators that are made while `is_wanted()`."""
+    """Watch the iterators of all loaders that are created while `is_wanted()` is true."""
     _watchers[:] = [is_wanted]
     install()
 
 
 @cache
 def install() -> None:
-    """Put the hook in place. If torch no longer has the property, `data_of` says so."""
+    """Patch `DataLoader`, once. If torch no longer has the property, `data_of` reports that."""
     original = vars(DataLoader).get(HOOK)
     if not isinstance(original, property):
         return
@@ -120,22 +123,22 @@ def install() -> None:
 
 
 def original_sampler(loader: DataLoader[Any]) -> Any:
-    """What the loader would draw its batches from without Atoll."""
+    """The sampler from which the loader would draw its batches without Atoll."""
     sampler = getattr(loader, HOOK)
     return sampler.original if isinstance(sampler, WatchedSampler) else sampler
 
 
 def samplers_read(since_s: float = 0.0) -> list[WatchedSampler]:
-    """Those from which the loop has taken a batch for training since then, the latest last."""
+    """The samplers that have yielded a training batch since `since_s`, oldest first."""
     read = (watched for watched in _live_samplers if watched.read_s > since_s)
     return sorted(read, key=lambda watched: watched.read_s)
 
 
 def num_prefetched(loader: DataLoader[Any]) -> int:
-    """How many batches its workers draw ahead of the loop."""
+    """How many batches a loader's workers draw ahead of the loop."""
     return loader.num_workers * (loader.prefetch_factor or 0)
 
 
 def is_stream(loader: object) -> bool:
-    """Whether a loader's rows can only be read one after another."""
+    """Whether a loader's dataset is an `IterableDataset`, which can only be read in order."""
     return isinstance(getattr(loader, "dataset", None), IterableDataset)

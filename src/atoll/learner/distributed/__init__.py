@@ -1,17 +1,23 @@
-"""What a learner does with tensors, in one process or divided among several.
+"""Reads and writes the model's tensors for a learner, which may be one process or several.
 
-Every value of the model belongs to exactly one process. That process keeps the published value in
-host memory, encodes the training on top of it, and decodes the next version. The first process
-talks to the syncer, and only passes encoded bytes on.
+A learner does two operations on the model, one fragment (a group of its tensors) at a time. A *cut*
+copies the fragment, and encodes what training has changed as a pseudo-gradient. An *install*
+applies a newly merged version of the fragment. Both touch the model only at a *boundary*, the
+moment between two optimizer steps.
 
-                   first process                       every process
-    a cut          CutOperation ─────────────────────► copy the own values       training thread
-                   put the tiles together ◄─────────── subtract and encode       background
-    an install     hand out the encoded blocks ──────► decode into a buffer      background
-                                                       add the buffer            training thread
-                                                       update the shard          background
+Every value of the model is owned by exactly one process. The owner keeps the last published
+(merged) value in host memory, encodes the change since then, and decodes the next version. Only the
+first process (rank 0) talks to the syncer, and it only forwards encoded bytes.
 
-`division.py` says who has what. `shard.py` does the arithmetic, `model_access.py` what happens
-between two steps, and `operations.py` runs both. `together.py` makes all processes do an operation
-between the same two steps. A learner with one process takes the same path, with nobody to send to.
+                first process                     every process
+    cut         order the cut ──────────────────► copy the owned values     training thread
+                assemble the encoded tiles ◄───── subtract and encode       background
+    install     send out the encoded blocks ────► decode into a buffer      background
+                                                  add the buffer            training thread
+                                                  update the shard          background
+
+`division.py` decides which process owns which values. `shard.py` does the arithmetic,
+`model_access.py` does the work at a boundary, and `operations.py` runs both in the right threads.
+`together.py` makes all processes do an operation at the same boundary. A learner with one process
+uses the same code, with `one_process.py` in place of `together.py`.
 """

@@ -1,7 +1,8 @@
-"""Finds the address at which the other processes of a site reach this one.
+"""Finds the IP address at which the other processes of a site can reach this process.
 
-gloo would look up the machine's own name, which on Debian and Ubuntu often gives 127.0.1.1. But all
-processes have reached torch's store on the first node, so the route to that is known to work.
+gloo would resolve the machine's host name, which on Debian and Ubuntu often gives 127.0.1.1. But
+all processes have already reached torch's store on the first node, so `ranks.py` uses the address
+on that route, which is known to work.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ def address_towards(host: str) -> str:
 
 
 def reachable_address(own: str, all_addresses: Sequence[str]) -> str:
-    """Correct `own`, which leads to the first node. That node may know itself as loopback, so it
-    takes its route to one of the others.
+    """Correct `own`, this machine's address on its route to the first node. On the first node
+    itself that may be a loopback address. Then use the route to one of the other nodes instead.
     """
     remote = [address for address in all_addresses if not is_loopback(address)]
     return address_towards(remote[0]) if remote and is_loopback(own) else own

@@ -1,7 +1,8 @@
-"""Streams and events, through `torch.accelerator`, so that CUDA, ROCm and XPU take the same path.
+"""Helpers for GPU streams and events. They use `torch.accelerator`, so that CUDA, ROCm and XPU
+share one code path.
 
-MPS can abort the process if two threads use it. It counts as a device without streams, which only
-the training thread touches.
+MPS can abort the process if two threads use it. So it is treated as a device without streams, which
+only the training thread touches.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def on_stream(stream: Stream | None) -> Iterator[None]:
     if stream is None:
         yield
         return
-    # A new thread is on GPU 0. `with stream:` would select that again, and open a context there.
+    # A new thread starts on GPU 0. `with stream:` would switch back to it and create a context.
     with getattr(accelerator, "device_index", nullcontext)(stream.device.index):  # since torch 2.8
         before = training_stream(stream.device)
         accelerator.set_stream(stream)

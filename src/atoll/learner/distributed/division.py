@@ -1,18 +1,22 @@
-"""Which process of a learner has which values. Every value has exactly one owner.
+"""Decides which process of a learner owns which values of the model. Each has exactly one owner.
 
-FSDP gives a process some rows of a tensor, tensor parallelism some columns, a 2-D mesh both, and
-ZeRO a range of the flattened tensor. Each of these is a `Box`. Processes with the same box, as
-under DDP, deal its values out in equal parts. After an install, each broadcasts its part.
+A `Box` is the part of a tensor that a process has: some rows under FSDP, some columns under tensor
+parallelism, both on a 2-D mesh, or a range of the flattened tensor under ZeRO. Processes that have
+the same box, as under DDP, form a `Team` and split its ownership evenly. After an install, each
+owner broadcasts its values to its team.
 
-The codecs work on blocks of 256 values. A process's `Portion` of a tile consists of the blocks in
-which it owns something. With 600 values of one tensor, and two processes:
+A fragment of the model is transferred in *tiles*, each of which holds *spans* of one or more
+tensors (`tensors/tiles.py`). A `Slice` is what one process owns of a span. The codecs work on
+*blocks* of 256 values, and a process's `Portion` of a tile consists of the blocks in which it owns
+anything. With 600 values of one tensor, and two processes:
 
     block           0           1                         2
     process 0       0 to 256    256 to 300
     process 1                                300 to 512   512 to 600, and 168 zeros
 
-Both get block 1 when a version is handed out. For a cut, both send their values of that block
-unencoded, and the first process encodes it. So the bytes don't depend on how a site is sharded.
+Both processes receive block 1 for an install. For a cut, both send their values of that block
+unencoded, and the first process encodes it. So the uploaded bytes don't depend on how a site shards
+its model.
 """
 
 from __future__ import annotations
@@ -65,7 +69,7 @@ class Box:
         return prod(self.shape)
 
     def num_before(self, position: int) -> int:
-        """How many of its values come before this position in the flattened whole tensor."""
+        """How many of the box's values come before this position in the flattened whole tensor."""
         if position >= prod(self.whole):
             return self.numel
         count = 0
@@ -77,7 +81,7 @@ class Box:
         return count
 
     def position(self, number: Index) -> Index:
-        """Where its value with this number is in the flattened whole tensor."""
+        """Convert an index in the flattened box to an index in the flattened whole tensor."""
         found = number * 0
         for dim in reversed(range(len(self.shape))):
             index = number % self.shape[dim] + self.start[dim]
@@ -90,7 +94,7 @@ Boxes = Mapping[str, Box]
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Slice:
-    """Values `start` to `stop` of a process's flattened part of a tensor, all in one span."""
+    """Values `start` to `stop` of a flattened box. They lie in one span, and have one owner."""
 
     span: TileSpan
     start: int
@@ -109,8 +113,8 @@ class Slice:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """Where a slice is in a portion: within `numel` values from `at` on. Other processes' values
-    lie between its own if there is a `mask`.
+    """Where a slice lies in a portion: within `numel` values from index `at` on. If they are
+    interleaved with other processes' values, `mask` is True for the slice's values.
     """
 
     slice: Slice
@@ -125,16 +129,18 @@ class Portion:
 
     tile: Tile
     blocks: Tensor | slice
-    """Their numbers in the tile."""
+    """The indices of the blocks in the tile."""
     size: int
-    """How many values they hold, including those of other processes and the zeros."""
+    """How many values the blocks hold, including other processes' values and padding."""
     placed: Sequence[Placed]
     shared: Tensor = field(default_factory=lambda: torch.empty(0, dtype=torch.int64, device=HOST))
-    """The numbers in the portion of those blocks that other processes may have too."""
+    """The indices, within the portion, of the blocks that other processes may own values in too."""
 
 
 class Division:
-    """Deals the values of a layout out to the processes. Raises ValueError if some have none."""
+    """Assigns an owner to each value of a layout. `boxes` has each process's boxes, by rank. Raises
+    ValueError if they don't cover the model.
+    """
 
     def __init__(self, layout: Layout, boxes: Sequence[Boxes]):
         self.layout, self.boxes = layout, boxes
@@ -146,6 +152,9 @@ class Division:
     def _assign_owners(
         self, tiles: Sequence[Tile], teams: Mapping[str, Mapping[Box, Team]]
     ) -> list[list[Slice]]:
+        """Split one fragment's tiles into slices, so that a team's members own about equally
+        much.
+        """
         held, totals = [], Counter[Team]()
         for tile in tiles:
             for span in tile.spans:
@@ -166,7 +175,7 @@ class Division:
         return found
 
     def portions(self, rank: int) -> list[list[Portion]]:
-        """For each fragment, a process's portions of the tiles in which it has something."""
+        """For each fragment, a process's portions of the tiles in which it owns anything."""
         found = []
         for tiles, of_tiles in zip(self.layout.tiles, self.slices, strict=True):
             owned = ([part for part in slices if part.owner == rank] for slices in of_tiles)
@@ -193,8 +202,8 @@ class Division:
         return Portion(tile, slice(first, last + 1) if is_range else blocks, size, placed, shared)
 
     def _blocks_of(self, part: Slice) -> tuple[Tensor, Tensor, int, Tensor | None]:
-        """A slice's blocks, how many values it has in each, how many of others come before its
-        first, and its mask.
+        """Locate a slice in its tile. Returns the indices of its blocks, the number of its values
+        in each block, its offset in the first block, and its mask (see `Placed`).
         """
         box, span = self.boxes[part.owner][part.name], part.span
         shift = span.at - span.in_tensor.start
@@ -216,17 +225,17 @@ class Division:
         return blocks, counts, 0, mask
 
     def fingerprint(self, rank: int) -> str:
-        """Identifies the model, and how it is divided as far as a process is concerned."""
+        """A hash of the model's layout and of this process's part in its division."""
         text = repr((self.layout.fingerprint(), len(self.boxes), self.teams, self.boxes[rank]))
         return hashlib.sha256(text.encode()).hexdigest()
 
     def of_fragment(self, fragment: int) -> Iterator[Slice]:
-        """The slices of all processes."""
+        """The slices of all processes in one fragment."""
         return (part for slices in self.slices[fragment] for part in slices)
 
 
 def _teams(name: str, shape: Sequence[int], boxes: Sequence[Boxes]) -> dict[Box, Team]:
-    """The different boxes of a tensor, and who has each."""
+    """The distinct boxes of a tensor, each with the ranks that have it."""
     found = defaultdict[Box, Team](tuple)
     for rank, of_rank in enumerate(boxes):
         if of_rank[name].numel:

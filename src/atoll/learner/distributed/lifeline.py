@@ -1,12 +1,12 @@
-"""Ends a process when another process of its site has died, so that the site can be restarted.
+"""Exits a process when another process of its site has died, so that the site can be restarted.
 
-With NCCL, the survivors wait in their next collective until a watchdog fires, which takes up to 30
-minutes. Nothing can interrupt that wait. So each process has an idle TCP connection to the first,
-and a thread that watches it. gloo's connections won't do: they don't break when a machine is
-switched off.
+With NCCL, the surviving processes wait in their next collective until a watchdog fires, which takes
+up to 30 minutes. Nothing can interrupt that wait. So each process keeps an idle TCP connection to
+the first process, and a thread exits the process if that connection breaks. gloo's connections
+can't be used for this: they don't break when a machine is switched off.
 
-The kernel answers the keepalive probes. So a process that is only slow, busy or stopped never
-counts as dead (docs/decisions/islands.md).
+The operating system answers the TCP keepalive probes, so a process that is only slow, busy or
+stopped never counts as dead (docs/decisions/islands.md).
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 GRACE_S = 10.0
 """How long the training thread gets to fail by itself, and to show its own error."""
 GOODBYE = b"."
+"""A process sends this before an orderly exit, so that the others don't take it for a crash."""
 
 log = logging.getLogger("atoll.learner")
 
 
 class Lifeline:
-    """The connections of one process: to all others in the first, and to the first in those."""
+    """One process's connections: the first process has one to each of the other processes."""
 
     def __init__(self, ranks: Ranks):
         self._ranks = ranks
@@ -58,7 +59,7 @@ class Lifeline:
         Finalize(None, self.close, args=(True,), exitpriority=0)
 
     def close(self, says_goodbye: bool) -> None:
-        """Stop watching. Without a goodbye, the other processes take this one for dead."""
+        """Stop watching. Without `says_goodbye`, the other processes treat this process as dead."""
         if self._is_closed.is_set():
             return
         self._is_closed.set()
@@ -78,7 +79,7 @@ class Lifeline:
     # ------------------------------------------------------------ connecting
 
     def _connect(self) -> None:
-        """Raises JoinError in all processes, if one of them fails."""
+        """Connect all processes to the first. If any of them fails, all raise JoinError."""
         ranks = self._ranks
         with ExitStack() as stack:
             server = ranks.agreed(lambda: self._listen(stack) if ranks.is_first else None)
@@ -98,7 +99,7 @@ class Lifeline:
         return stack.enter_context(server)
 
     def _connect_to_first(self, host: str, port: int) -> tuple[object, ...]:
-        """Returns the address and the port of this end."""
+        """Connect to the first process. Returns the local address and port of the connection."""
         try:
             connection = socket.create_connection((host, port), CONNECT_S)
         except OSError as error:
@@ -107,6 +108,9 @@ class Lifeline:
         return tuple(connection.getsockname()[:2])
 
     def _accept_peers(self, server: socket.socket, expected: dict[tuple[object, ...], int]) -> None:
+        """Accept the other processes' connections. `expected` maps their addresses to their
+        ranks.
+        """
         while len(self._peers) < len(expected):
             try:
                 connection, address = server.accept()
@@ -114,7 +118,7 @@ class Lifeline:
                 raise JoinError(f"not all processes have connected: {error}") from error
             if address[:2] in expected:
                 self._add_peer(connection, expected[address[:2]])
-            else:  # a stranger could otherwise end the job by hanging up
+            else:  # an unrelated client could otherwise kill the site by disconnecting
                 connection.close()
 
     def _add_peer(self, connection: socket.socket, rank: int) -> None:
@@ -131,14 +135,14 @@ class Lifeline:
         dead = self._wait_for_dead_peer()
         if dead is None or self._is_closed.is_set():
             return
-        self._disconnect(b"")  # if this is the first process, that tells all others
+        self._disconnect(b"")  # in the first process, this notifies all the others
         if not self._is_closed.wait(GRACE_S):
             text = "process %d has lost process %d, and is stuck: exiting, so the site can restart"
             log.error(text, self._ranks.rank, dead)
             os._exit(1)
 
     def _wait_for_dead_peer(self) -> int | None:
-        """The rank whose connection has broken. None if all have said goodbye."""
+        """Block until a connection breaks, and return its rank. None if all peers say goodbye."""
         with selectors.DefaultSelector() as selector:
             for connection, rank in self._peers.items():
                 selector.register(connection, selectors.EVENT_READ, (connection, rank))

@@ -1,14 +1,18 @@
-"""What happens to the model between two steps: one pass over the values of each operation.
+"""Reads and writes the model's tensors between two optimizer steps, for cuts and installs.
 
-The training thread does this, and never waits for a device. `shard.py` has prepared an install in a
-`FragmentBuffer` on the device, which is added to the model. A cut is copied to a buffer too. If the
-device has few, there is one more for cuts in pinned host memory. The copy runs on a side stream
-during the next forward and backward pass, which don't change the parameters. Only the next
-optimizer step waits for it, on the device.
+This runs in the training thread, so it goes over the values only once and never waits for a GPU:
 
-All buffers are allocated while joining. If none is free, the next operation waits in the
-background. The memory for `showing` is taken then too, so that a site doesn't fail at its first
-evaluation.
+    install   `shard.py` has already decoded the new version into a `FragmentBuffer` on the
+              device. The buffer is added to the model, or copied into it
+    cut       the fragment is copied into a buffer. The copy runs on a side stream during the
+              next forward and backward pass, which don't change the parameters. Only the next
+              optimizer step waits for it, on the device
+
+If the device has room for few buffers, cuts get one more in pinned host memory. If no buffer is
+free, the next operation waits in the background.
+
+All memory is allocated while joining. That includes the backup that `showing` needs, so that a site
+doesn't run out of memory at its first evaluation.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ class FragmentBuffer:
 
 
 class FragmentCopy(NamedTuple):
-    """A cut or an install, as far as the model is concerned."""
+    """The fragment and the buffer of one cut or install."""
 
     fragment: int
     buffer: FragmentBuffer
@@ -53,7 +57,9 @@ class FragmentCopy(NamedTuple):
 
 
 class ModelAccess:
-    """The tensors of a model in this process."""
+    """This process's tensors of the model, and the buffers through which they are read and
+    written.
+    """
 
     def __init__(self, division: Division, weights: Weights, ranks: Ranks | Alone):
         self.layout, self.tensors, self.division = division.layout, weights, division
@@ -63,11 +69,11 @@ class ModelAccess:
             [part for part in division.of_fragment(at) if ranks.rank in part.team]
             for at in fragments
         ]
-        """Each fragment's slices of which this process has a copy."""
+        """For each fragment, the slices that this process has in its model, whoever owns them."""
         self.slices = [
             [part for part in held if part.owner == ranks.rank] for held in self._held_slices
         ]
-        """Those that it owns."""
+        """For each fragment, the slices that this process owns."""
         self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
         numels = Counter[torch.device]()
         for tensor in weights.values():
@@ -78,13 +84,13 @@ class ModelAccess:
         self.side = self._sides.get(self.device)
         """The stream on which other threads use the buffers."""
         self.own_bytes = [self._offsets(at)[-1] for at in fragments]
-        """The size of each fragment's slices that this process owns."""
+        """For each fragment, the size of the slices that this process owns."""
         self.buffer_bytes = max(self.own_bytes)
         self.num_held = numels.total()
         self.num_buffers = num_buffers(self.buffer_bytes, self.num_held)
-        """How many are on the device."""
+        """How many buffers are on the device."""
         self._backup: list[Staging] = []
-        """For each fragment, where `showing` keeps the model's own values."""
+        """For each fragment, the host memory in which `showing` saves the model's own values."""
         self._num_showing = 0
         self._free: list[FragmentBuffer] = []
         self._freed = threading.Condition()
@@ -92,11 +98,12 @@ class ModelAccess:
         self._copying: list[tuple[torch.device, Event]] = []
         """Copies that may still be reading the parameters."""
         self.overlaps = False
-        """Whether every optimizer calls `before_writing`. If not, copies can't overlap."""
+        """Whether every optimizer calls `before_writing`. Only then can copies overlap with
+        training."""
         self.refresh: Callable[[Sequence[str]], None] | None = None
         """If the tensors are only copies of the trained ones, this updates the named copies."""
         self.installing: Callable[[int], AbstractContextManager[None]] = lambda _: nullcontext()
-        """Each install of a fragment happens inside this block."""
+        """Given a fragment, returns a context manager inside which that fragment is installed."""
 
     def allocate(self) -> None:
         """Allocate the buffers. Raises ValueError if the device is too full."""
@@ -106,7 +113,7 @@ class ModelAccess:
             if self.side is not None:
                 raw.record_stream(self.side)
             self._free.append(FragmentBuffer(raw, is_for_installs=True))
-        if self.num_buffers < MAX_BUFFERS:  # one more on the host, which a GPU only uses for cuts
+        if self.num_buffers < MAX_BUFFERS:  # add one on the host; with a GPU, only for cuts
             raw = self._zeros(HOST, pins=has_gpu)
             self._free.append(FragmentBuffer(raw, is_for_installs=not has_gpu))
         if self.side is not None:
@@ -114,7 +121,9 @@ class ModelAccess:
         self._backup = self._new_backup()
 
     def _zeros(self, device: torch.device, pins: bool) -> Tensor:
-        """Memory for a buffer. Without the zeros, the OS would allocate its pages during a step."""
+        """Allocate a buffer. Zeroing it makes the OS provide its pages now, and not during a
+        step.
+        """
         try:
             return torch.zeros(self.buffer_bytes, dtype=torch.uint8, device=device, pin_memory=pins)
         except torch.OutOfMemoryError as error:
@@ -125,7 +134,7 @@ class ModelAccess:
                 "more devices, or start the run with more fragments ([protocol] P)"
             ) from error
 
-    @torch.inference_mode(False)  # or nothing could be copied there outside that mode
+    @torch.inference_mode(False)  # inference tensors are read-only outside inference mode
     def _new_backup(self) -> list[Staging]:
         backup = []
         for fragment, num_bytes in enumerate(self.own_bytes):
@@ -134,13 +143,13 @@ class ModelAccess:
         return backup
 
     def release(self) -> None:
-        """The learner has left: free the reserved memory, because another one may join."""
+        """Free the backup after the learner has left, because another learner may join."""
         self._backup = []
 
     # ------------------------------------------------------------ in any thread
 
     def take_buffer(self, for_install: bool) -> FragmentBuffer | None:
-        """Wait for a free buffer; None after `stop`. Cuts prefer the one on the host."""
+        """Wait for a free buffer; None after `stop`. Cuts prefer the buffer in host memory."""
         with self._freed:
             while not self._is_stopped:
                 usable = [free for free in self._free if free.is_for_installs or not for_install]
@@ -164,7 +173,7 @@ class ModelAccess:
             self._freed.notify()
 
     def staging(self, buffer: FragmentBuffer, fragment: int) -> Staging:
-        """A buffer's memory for each slice of a fragment."""
+        """Views of a buffer, one for each slice of a fragment that this process owns."""
         if fragment not in buffer.views:
             views = {}
             for part, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
@@ -180,7 +189,7 @@ class ModelAccess:
     # ------------------------------------------------------------ in the training thread
 
     def before_writing(self, *_: object) -> None:
-        """Make what the loop queues next wait for the copies of the last boundary."""
+        """Make the training stream wait for the cuts that may still be reading the parameters."""
         while self._copying:
             device, event = self._copying.pop()
             training_stream(device).wait_event(event)
@@ -189,12 +198,14 @@ class ModelAccess:
     def carry_out(
         self, cuts: Sequence[FragmentCopy], installs: Sequence[FragmentCopy]
     ) -> list[Event]:
-        """Do the installs, then the cuts. The buffers are in use until the events complete."""
+        """Do the installs, then the cuts. The buffers are in use until the returned events
+        complete.
+        """
         self.before_writing()
         if self.refresh is not None:
             fragments = [cut.fragment for cut in cuts] + [install.fragment for install in installs]
             self.refresh(self.names_in(fragments))
-        for cut in cuts:  # installed statistics would say nothing about this learner's training
+        for cut in cuts:  # copy the statistics first, because an install overwrites them
             self._copy_out(cut, statistics=True)
         for install in installs:
             with self.installing(install.fragment):
@@ -213,7 +224,9 @@ class ModelAccess:
         return [event for _, event in events]
 
     def _copy_out(self, cut: FragmentCopy, statistics: bool) -> None:
-        """Copy either a fragment's parameters, or its `statistics`: what torch calls buffers."""
+        """Copy a fragment's parameters or, with `statistics`, its module buffers (as of
+        BatchNorm).
+        """
         for part, target in self.staging(cut.buffer, cut.fragment).items():
             if part.span.piece.is_buffer != statistics:
                 continue
@@ -233,7 +246,9 @@ class ModelAccess:
                 source.record_stream(side)  # in case the model is moved meanwhile
 
     def _write(self, fragment: int, values: Iterable[tuple[Slice, Tensor]], adds: bool) -> None:
-        """Write this process's slices, and exchange them with those that have the same box."""
+        """Write the slices that this process owns, and broadcast replicated slices from their
+        owners.
+        """
         tensors = {part.name: self._tensor(part.name) for part in self._held_slices[fragment]}
         flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
         for part, value in values:
@@ -258,7 +273,7 @@ class ModelAccess:
         return tensor.detach()
 
     def names_in(self, fragments: Iterable[int]) -> list[str]:
-        """The tensors that have values in these fragments."""
+        """The names of the tensors that have values in these fragments."""
         return sorted(
             {piece.name for at in fragments for piece in self.layout.fragments[at].pieces}
         )
@@ -268,11 +283,13 @@ class ModelAccess:
 
     @contextmanager
     def showing(self, shard: ModelShard) -> Iterator[None]:
-        """Temporarily give the model the published values. Each process keeps its own shard of the
-        model in host memory, because the device may have no memory for a second copy.
+        """Load the published values into the model for this block, and restore the model's own
+        values afterwards. The backup is in host memory, because the device may have no room for a
+        second copy.
 
-        A second block may begin inside the first, and outlast it. Then the model has its own values
-        in between, and ends with those that were shown (`trainers.close_with_merged_model`).
+        A second block may begin inside the first and end after it (`Site.close`). When the first
+        block ends, the model gets its own values back. When the second ends, the model gets the
+        values that it had when the first ended.
         """
         backup = self._backup = self._backup or self._new_backup()
         is_first = self._num_showing == 0
@@ -303,7 +320,9 @@ class ModelAccess:
         self._after_write(fragments)
 
     def _swapped(self, backup: Staging) -> Iterator[tuple[Slice, Tensor]]:
-        """The values that were set aside. The model's take their place, one slice at a time."""
+        """Yield the backed-up values, and put the model's current values into the backup
+        instead.
+        """
         for part, memory in backup.items():
             earlier = memory.clone()
             memory.copy_(self._values(part))

@@ -1,4 +1,9 @@
-"""A learner with one process: it does each operation at the first boundary at which it is ready."""
+"""Connects the training thread to the driver, for a learner that has a single process.
+
+The driver (`learner/driver.py`) talks to the syncer in the background, and orders cuts and
+installs. The training thread does each of these operations at the first boundary (between two
+optimizer steps) at which it is ready. `together.py` is the counterpart for several processes.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +51,14 @@ class OneProcess:
 
     def cross(self, report: StepReport) -> None:
         """Cross a boundary: do the driver's operations, and report the step."""
-        # Before the report: the syncer's answer to it counts on one more step.
+        # Read this before reporting: the syncer's answer to the report assumes one more step.
         self.must_stop = self.channel.progress.must_stop
         num_ready = len(self.operations.ready)
         done = self.operations.carry_out(num_ready) if num_ready else ()
         self.channel.inbox.put(Crossed(report, done))
 
     def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
-        """Wait until `is_there()` is true, the run is over, or the time runs out."""
+        """Wait until `condition()` is true, the run is over, or the time runs out."""
         until_s = time.monotonic() + limit_s
         while not condition() and self.channel.over is None and time.monotonic() < until_s:
             self.channel.wake.wait(POLL_S)
@@ -111,7 +116,7 @@ class OneProcess:
             self._wait_and_cross(report, left_s)
 
     def say_goodbye(self) -> None:
-        """See `Together`. There is nobody to tell."""
+        """Do nothing: there are no other processes to tell that this process is exiting."""
 
     def stop(self, limit_s: float, is_in_order: bool) -> None:
         """Stop the threads."""

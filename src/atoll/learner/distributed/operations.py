@@ -1,17 +1,18 @@
-"""Cuts and installs: the driver orders them in the first process, and every process does its part.
+"""Runs cuts and installs, the two operations on the model, in every process of a learner.
 
-Each process has two threads for that. An operation passes through them, and the training thread, in
-order:
+A cut copies a fragment of the model and encodes it for upload. An install applies a new version of
+a fragment. The driver (`learner/driver.py`) orders an operation in the first process, and every
+process does it for the values that it owns. To keep the training thread's share short, an operation
+has three stages, each in its own thread:
 
-    before     get the operation and its encoded blocks, take a buffer, prepare an install in it
-    boundary   `carry_out`, in all processes between the same two steps
-    after      encode the copy, or update the shard; report to the first process; free the buffer
+    before     receive the operation and its encoded blocks, take a buffer, decode an install
+    boundary   `carry_out`: read or write the model, between the same two steps in all processes
+    after      encode the copy or update the shard, report to the first process, free the buffer
 
-Version 0 is read from the shard, which training doesn't touch, so those operations skip the
-boundary.
+A cut with `of_shard` reads the installed version instead of the model, so it skips the boundary.
 
-An operation is always carried out once it is ordered, so all processes have the same versions. The
-driver ignores the result of one that it has `withdrawn`.
+Once ordered, an operation is always carried out, so that all processes have the same versions. To
+cancel one, the driver sets `withdrawn` and ignores the result.
 """
 
 from __future__ import annotations
@@ -59,15 +60,17 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(eq=False, slots=True)
 class CutOperation:
-    """Copy a fragment, as cut `id`. Without a codec, copy its exact values instead of its work."""
+    """An order to copy a fragment and encode it as the pseudo-gradient `id`. Without a `codec`, the
+    fragment's exact values are encoded instead of their change.
+    """
 
     fragment: int
     id: PseudoGradientId | None = None
     codec: Codec | None = None
     of_shard: bool = False
-    """Take the exact values from the installed version, which training hasn't changed."""
+    """Read the exact values from the installed version, instead of from the model in training."""
     files: Future[list[TileFile]] = field(default_factory=Future)
-    """The encoded tiles, or NotFiniteError."""
+    """Resolves to the encoded tiles, or raises NotFiniteError."""
     was_sent: bool = False
     """Whether an upload was already attempted, in which case the syncer may have some tiles."""
     withdrawn: bool = False
@@ -75,8 +78,11 @@ class CutOperation:
 
 @dataclass(eq=False, slots=True)
 class InstallOperation:
-    """Install a version by `rule`, "set" or "keep". `accepted` is this learner's pseudo-gradient in
-    that version, which counts `scale` times.
+    """An order to install a version of a fragment.
+
+    The `rule` "set" replaces the model's values. "keep" preserves the local training that the
+    version doesn't contain yet (see `shard.py`). `accepted` is this learner's own pseudo-gradient
+    that was merged into the version, and `scale` is the factor with which it is subtracted.
     """
 
     fragment: int
@@ -91,7 +97,7 @@ Operation = CutOperation | InstallOperation
 
 
 class CutHeader(msgspec.Struct, frozen=True, tag=True):
-    """Describes a `CutOperation` to a process."""
+    """The message that announces a `CutOperation` to another process."""
 
     fragment: int
     codec: Codec | None
@@ -99,7 +105,7 @@ class CutHeader(msgspec.Struct, frozen=True, tag=True):
 
 
 class InstallHeader(msgspec.Struct, frozen=True, tag=True):
-    """Describes an `InstallOperation` to a process. The files that it lists follow."""
+    """The message that announces an `InstallOperation` to another process. The files follow it."""
 
     fragment: int
     rule: str
@@ -109,16 +115,19 @@ class InstallHeader(msgspec.Struct, frozen=True, tag=True):
     saves: bool
     """Whether to write the version to disk."""
     codecs: Sequence[Sequence[Codec | None]] = ()
-    """Those of each portion's `_Files`."""
+    """For each portion, the codecs of its `_Files`; None where there is no file."""
 
 
 @dataclass(frozen=True, slots=True)
 class OperationResult:
-    """What a process reports about an operation. For a cut, the files that it lists follow."""
+    """What a process reports to the first process after an operation."""
 
     files: Sequence[Codec] = ()
+    """For a cut: the codecs of the encoded portions, which follow this message."""
     not_finite: str = ""
+    """For a cut: the message of a NotFiniteError, if there was one."""
     checksum: int = 0
+    """For an install: the checksum of this process's values of the new version."""
 
 
 _Files = Sequence[TileFile | None]
@@ -127,19 +136,19 @@ _Files = Sequence[TileFile | None]
 
 @dataclass(eq=False, slots=True)
 class _CutTask:
-    """This process's part of a cut. Only the first process has the `operation`."""
+    """This process's share of a cut. `operation` is None except in the first process."""
 
     header: CutHeader
     operation: CutOperation | None
     buffer: FragmentBuffer | None
-    """None if it is of the shard."""
+    """Receives the copy of the model's values. None if the cut reads the shard instead."""
     events: Sequence[Event] = ()
     """The buffer is in use until these have completed."""
 
 
 @dataclass(eq=False, slots=True)
 class _InstallTask:
-    """This process's part of an install, like `_CutTask`."""
+    """This process's share of an install. The fields mean the same as in `_CutTask`."""
 
     header: InstallHeader
     operation: InstallOperation | None
@@ -149,7 +158,10 @@ class _InstallTask:
 
 
 class Operations:
-    """One process's threads. `wake` is called when an operation is ready for a boundary."""
+    """The queue of operations in one process, and the two background threads that work on it.
+
+    `wake` is called when an operation is ready for a boundary, and `on_crash` if a thread fails.
+    """
 
     def __init__(
         self,
@@ -163,13 +175,13 @@ class Operations:
         self.model, self.shard, self.saved = model, shard, saved
         self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
         self.ready: deque[_CutTask | _InstallTask] = deque()
-        """The next operations, in the same order in every process."""
+        """The tasks that are waiting for a boundary, in the same order in every process."""
         self.versions = [-1] * model.layout.num_fragments
-        """The installed version of each fragment."""
+        """The installed version of each fragment; -1 before the first install."""
         self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
-        """Processor time, by stage."""
+        """CPU time, by stage."""
         self._peer_portions: dict[int, list[list[Portion]]] = {}
-        """In the first process: the portions of all others, by rank."""
+        """In the first process: the other processes' portions, by rank and fragment."""
         if ranks.is_first:
             self._peer_portions = {
                 rank: model.division.portions(rank) for rank in range(1, ranks.size)
@@ -179,7 +191,7 @@ class Operations:
         self._ordered = queue.SimpleQueue[Operation | None]()
         self._after_boundary = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
         self._is_current = [threading.Semaphore() for _ in self.versions]
-        """Taken while a fragment's shard is behind an install that has been prepared."""
+        """For each fragment, held from preparing an install until the shard has been updated."""
         self._stopped = False
         prepare = self._distribute if ranks.is_first else self._receive
         self._threads = [
@@ -204,7 +216,7 @@ class Operations:
         self.saved.stop(limit_s)
 
     def order(self, operation: Operation) -> None:
-        """In any thread of the first process: order an operation."""
+        """Queue an operation. Any thread of the first process may call this."""
         self._pending.add(operation)
         self._ordered.put(operation)
 
@@ -233,7 +245,9 @@ class Operations:
     # ------------------------------------------------------------ before
 
     def _distribute(self) -> None:
-        """In the first process: give every process its part of each operation."""
+        """In the first process: send each ordered operation to all processes, and prepare it
+        here.
+        """
         while not self._stopped:
             operation = self._ordered.get()
             match operation:
@@ -245,7 +259,7 @@ class Operations:
                     self._prepare_cut(header, operation)
                 case InstallOperation():
                     self._distribute_install(operation)
-            del operation  # don't hold its memory while waiting
+            del operation  # free its memory before waiting for the next
         self._send_to_all(None)
 
     def _send_to_all(self, header: CutHeader | None) -> None:
@@ -278,7 +292,7 @@ class Operations:
         portions = self._peer_portions[rank][operation.fragment]
         files = [_files_of(operation, portion) for portion in portions]
         codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
-        blocks = (  # views, unless the process has columns
+        blocks = (  # views, unless the process's blocks aren't contiguous
             array[portion.blocks]
             for portion, of_tile in zip(portions, files, strict=True)
             for file in filter(None, of_tile)
@@ -287,8 +301,8 @@ class Operations:
         self._ranks.send(msgspec.structs.replace(header, codecs=codecs), blocks, rank)
 
     def _receive(self) -> None:
-        """In the other processes: receive the operations. Even after `stop`, or the first would
-        wait.
+        """In the other processes: receive and prepare operations. This continues after `stop` until
+        the first process sends None, because its `send` would otherwise block.
         """
         while True:
             header = self._ranks.receive(CutHeader | InstallHeader | None, 0)
@@ -356,7 +370,9 @@ class Operations:
     # ------------------------------------------------------------ in the training thread
 
     def carry_out(self, num_operations: int) -> list[Operation]:
-        """Do the next operations, the same in all processes. The first process returns them."""
+        """Apply the next ready operations to the model. All processes must call this at the same
+        boundary. Returns the operations in the first process, and an empty list in the others.
+        """
         taken = [self.ready.popleft() for _ in range(num_operations)]
         cuts = [task for task in taken if isinstance(task, _CutTask)]
         installs = [task for task in taken if isinstance(task, _InstallTask)]
@@ -381,7 +397,7 @@ class Operations:
         return done
 
     def settle(self) -> None:
-        """Wait until the shard has caught up with the last boundary."""
+        """Wait until the shard has been updated with all installs that were carried out."""
         has_caught_up = threading.Event()
         self._after_boundary.put(has_caught_up)
         while self._threads[-1].is_alive() and not has_caught_up.wait(POLL_S):
@@ -401,7 +417,7 @@ class Operations:
                     self._finish_install(task)
                 case _CutTask():
                     self._finish_cut(task)
-            del task  # don't hold its memory while waiting
+            del task  # free its memory before waiting for the next
 
     def _finish_install(self, task: _InstallTask) -> None:
         header, fragment = task.header, task.header.fragment
@@ -441,9 +457,7 @@ class Operations:
                 self._ranks.send(result, arrays, 0)
 
     def _collect(self, operation: CutOperation, own: Sequence[Encoded], not_finite: str) -> None:
-        """In the first process: receive everybody's portions of a pseudo-gradient, and put them
-        together.
-        """
+        """In the first process: receive all portions of a cut, and assemble the tiles."""
         tiles = self.model.layout.tiles[operation.fragment]
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
         for portion, encoded in zip(self.shard.portions[operation.fragment], own, strict=False):
@@ -465,7 +479,7 @@ class Operations:
 
 
 def _files_of(operation: InstallOperation, portion: Portion) -> _Files:
-    """The whole files from which a process needs one portion."""
+    """The files of the tile that contains `portion`, before they are cut down to that portion."""
     number = portion.tile.number
     cut = None if operation.accepted is None else operation.accepted.files.result()[number]
     update = operation.update.tiles[number]

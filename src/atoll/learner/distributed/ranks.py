@@ -1,8 +1,14 @@
-"""How the processes of one learner communicate with each other.
+"""Communication between the processes (ranks) of one learner, through `torch.distributed`.
 
-Atoll's own messages use gloo groups of their own and host memory, so they never wait for a device.
-At each boundary, every process sends one row of status values. The rows are gathered during the
-next step, and read after it. Only `broadcast` uses the training's collectives, between two steps.
+Atoll's messages use their own gloo groups and host memory, so they never wait for a GPU. There are
+three kinds:
+
+    while joining      `exchange` and `agreed`: blocking, in all processes together
+    at each boundary   every process sends a `Status`. The statuses are gathered during the
+                       next training step, and read after it
+    in the background  `send` and `receive`, between the first process and each of the others
+
+Only `broadcast` uses the training's own process groups, and only between two steps.
 """
 
 from __future__ import annotations
@@ -36,16 +42,16 @@ FOREVER = timedelta(days=300)
 WARN_S = 10.0
 """Log a warning after waiting this long for other processes."""
 MIN_TIMEOUT_S = 600.0
-"""One process may save or evaluate alone for this long, or for the training's own timeout."""
+"""How long one process may save or evaluate alone, unless the training's own timeout is longer."""
 POLL_S = 0.02
 AFTER_FAILURE_TIMEOUT_S = 10.0
-"""How long a process whose loop has raised waits to see whether the others' have too."""
+"""How long a process whose loop has raised an exception waits for the others in `barrier`."""
 EVERY_PROCESS = (
     "every process of a site has to call join(), call step() once after each optimizer step, "
     "and end its loop after the same step"
 )
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
-"""Without it, restarted processes may get their predecessors' addresses (PyTorch issue 135712)."""
+"""Without this variable, restarted processes may read stale addresses (PyTorch issue 135712)."""
 TEXT_BYTES = 400
 PROGRESS_BYTES = 4000
 """Enough for the most leases that a site can hold, with the largest numbers."""
@@ -54,12 +60,14 @@ T = TypeVar("T")
 
 
 class Status(NamedTuple):
-    """What a process sends at a boundary. From `stop` on, only the first process's fields count,
-    unless a thread of another has crashed.
+    """What each process tells the others at a boundary (between two steps).
+
+    The fields from `stop` on are only read from the first process, except that any process may
+    report a crashed thread in `end` and `text`.
     """
 
     num_ready: int = 0
-    """How many operations it has done or is ready to do, in total."""
+    """How many operations the process has done or is ready to do, in total."""
     num_steps: int = 0
     """How many steps its optimizer has taken."""
     tokens: int = 0
@@ -74,13 +82,13 @@ class Status(NamedTuple):
     progress: bytes = b""
     """A `RunProgress` as JSON."""
     end: int = 0
-    """How the learner ended; 0 while it is running."""
+    """Whether and how the learner has ended: one of the constants in `together.py`."""
     code: str = ""
     text: str = ""
-    """Why the learner ended, or its current trouble."""
+    """Why the learner has ended or, while it is running, why it can't reach the syncer."""
 
     def pack(self, into: memoryview) -> None:
-        """Write the row in a fixed-size format."""
+        """Serialize the status in a fixed-size format."""
         text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
         _STATUS.pack_into(into, 0, *self[:-2], self.code.encode(), text)
 
@@ -94,7 +102,7 @@ class Alone:
     rank, size, is_first, is_initialized = 0, 1, True, True
 
     def barrier(self, has_failed: bool) -> bool:
-        """There is nobody to wait for."""
+        """Return at once, because there are no other processes."""
         return True
 
     def _never_called(self, *_: object) -> NoReturn:
@@ -107,7 +115,7 @@ class Alone:
         return [value]
 
     def agreed(self, work: Callable[[], T]) -> T:
-        """Run the function. Raises JoinError if it fails."""
+        """Run the function, and turn a ValueError into a JoinError."""
         try:
             return work()
         except ValueError as error:
@@ -115,7 +123,7 @@ class Alone:
 
 
 class Ranks:
-    """This process and its peers in the same learner. The first one talks to the syncer."""
+    """This process's connection to the learner's other processes. Rank 0 talks to the syncer."""
 
     def __init__(self, join_s: float):
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
@@ -138,7 +146,7 @@ class Ranks:
         new_thread("late", warn_if_late, on_crash=log_crash).start()
         try:
             self.address = self._find_address(getattr(store, "host", ""), join_s)
-            """Where the other processes reach this one."""
+            """The IP address at which the other processes reach this process."""
             self._barrier_group = self._gloo_group(timeout=timedelta(seconds=join_s))
             dist.barrier(self._barrier_group)
         except RuntimeError as error:
@@ -164,7 +172,7 @@ class Ranks:
         self._work: dist.Work | None = None
 
     def _find_address(self, first_node: str, limit_s: float) -> str:
-        """Wait for all processes. Each writes its address to the store, to say that it is there."""
+        """Wait until all processes have written their address to the store, and return ours."""
         keys = [f"{self._num_gathers}/{rank}" for rank in range(self.size)]
         own, until_s = address_towards(first_node), time.monotonic() + limit_s
         self._store.set(keys[self.rank], own)
@@ -181,14 +189,16 @@ class Ranks:
     # ------------------------------------------------------------ at boundaries
 
     def start_gather(self, status: Status) -> None:
-        """Start gathering the rows of all processes, without waiting."""
+        """Start gathering the statuses of all processes, without waiting."""
         self._num_gathers += 1
         status.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
         self._work = self._status_group.allgather([self._statuses], [self._own_status])
 
     def finish_gather(self) -> list[Status]:
-        """The rows from the previous boundary, if there was one. Waits for slower processes."""
+        """Wait for the last `start_gather`, and return the statuses by rank; empty if none is
+        open.
+        """
         work, self._work = self._work, None
         if work is None:
             return []
@@ -201,6 +211,7 @@ class Ranks:
         ]
 
     def _wait(self, work: dist.Work) -> None:
+        """Wait for a collective. Warns after `WARN_S`, and raises LinkError after `patience_s`."""
         for limit_s in (min(WARN_S, self.patience_s), self.patience_s):
             try:
                 work.wait(timedelta(seconds=limit_s))
@@ -217,8 +228,11 @@ class Ranks:
         raise LinkError(f"{self._who_is_late()}; gave up after {self.patience_s:g} s")
 
     def barrier(self, has_failed: bool) -> bool:
-        """Wait for the others before using the training's collectives. If this process `has_failed`
-        alone, they never come: then it returns False, so that the process can end with its error.
+        """Wait for the other processes before using the training's collectives. Returns whether
+        they came.
+
+        If this process `has_failed` and the others haven't, they never come. The wait is therefore
+        short in that case, so that the process can exit with its own error.
         """
         if not self.is_initialized:
             return False
@@ -233,7 +247,9 @@ class Ranks:
         return False
 
     def broadcast(self, values: Tensor, owner: int, team: tuple[int, ...]) -> None:
-        """Broadcast values within a team. On a GPU, this only queues the work."""
+        """Send `values` from `owner` to the ranks in `team`. On a GPU, this only queues the
+        work.
+        """
         with explain_lost_connection():
             dist.broadcast(values, owner, group=self._team_groups[team, values.is_cpu])
 
@@ -243,7 +259,9 @@ class Ranks:
         return dist.is_initialized()
 
     def _who_is_late(self) -> str:
-        """A sentence that names the late processes. Those on time have set a key in the store."""
+        """A message that names the late processes: the ones that haven't set their key in the
+        store.
+        """
         try:
             have_arrived = [
                 self._store.check([f"{self._num_gathers}/{rank}"]) for rank in range(self.size)
@@ -277,7 +295,7 @@ class Ranks:
         ]
 
     def agreed(self, work: Callable[[], T]) -> T:
-        """Run the function in every process. If one fails, all raise its error."""
+        """Run the function in every process. If it fails in any, raise JoinError in all."""
         own_error = ("", False)
         try:
             done = work()
@@ -293,7 +311,9 @@ class Ranks:
         return done
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
-        """Find the groups for `broadcast`: the training's own, unless its meshes have none."""
+        """Set up a process group for each team, for `broadcast`. The training's groups are reused
+        where they have the same ranks.
+        """
         meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
         groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
         own = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
@@ -301,7 +321,7 @@ class Ranks:
         for team in (team for team in teams if len(team) > 1):
             group = own.get(team) if team in known else dist.new_group(team)
             self._team_groups[team, False] = self._team_groups[team, True] = group
-            if "cpu:" not in dist.get_backend_config():  # such as buffers beside offloaded weights
+            if "cpu:" not in dist.get_backend_config():  # as with NCCL and offloaded weights
                 self._team_groups[team, True] = self._gloo_group(ranks=team)
 
     # ------------------------------------------------------------ in background threads
@@ -325,7 +345,7 @@ class Ranks:
         return msgspec.json.decode(bytes(byte_view(body)), type=kind)
 
     def receive_into(self, tensor: Tensor, source: int) -> None:
-        """Receive a tensor into this memory. Waits as long as necessary."""
+        """Receive a tensor into this memory. There is no timeout."""
         if tensor.numel():
             with explain_lost_connection():
                 dist.recv(
@@ -342,7 +362,7 @@ def _text(padded: bytes) -> str:
 
 @contextmanager
 def explain_lost_connection() -> Iterator[None]:
-    """Replace gloo's error for a lost connection, which only names its own source files."""
+    """Turn gloo's error for a lost connection, which only names gloo's sources, into LinkError."""
     try:
         yield
     except RuntimeError as error:

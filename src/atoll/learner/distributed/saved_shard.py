@@ -1,13 +1,14 @@
-"""Keeps a process's shard of the published model on disk, so that a restart downloads little.
+"""Saves a process's shard of the published model to disk, so that a restart downloads little.
 
-Each fragment has a file, which a thread rewrites after an install, at a limited rate. The first
-process says which installs are saved, so all processes have the same version of a fragment, unless
-they died in the middle. Such a fragment is downloaded again, and so is one whose file is damaged,
-from another run, or from a model that was sharded differently.
+Each fragment has one file, which a background thread rewrites after an install. Writing is
+rate-limited, so a file may be a few versions old. A restarted site then only downloads the
+increments since that version.
 
-The rate limit means that the files may be a few versions old. Those are downloaded as increments.
+The first process decides which installs are saved, so all processes have the same version of a
+fragment, unless they died while saving. In that case the fragment is downloaded again. So is a
+fragment whose file is damaged, from another run, or from a model that was sharded differently.
 
-With the folders of all processes, the model can be read without the syncer
+With the folders of all processes, the model can also be recovered without the syncer
 (`launcher/model/site_copy.py`).
 """
 
@@ -50,7 +51,7 @@ log = logging.getLogger("atoll.learner")
 
 
 class ShardDescription(msgspec.Struct, frozen=True):
-    """What a reader needs to know about a folder, if it has neither the model nor the syncer."""
+    """The content of `shard.json`: what is needed to read a folder without model or syncer."""
 
     run: str
     run_id: str
@@ -62,12 +63,12 @@ class ShardDescription(msgspec.Struct, frozen=True):
 
 
 def about_shard(run_id: str, division: Division, rank: int) -> str:
-    """Identifies a run and a process's shard of its model."""
+    """A string that identifies a run and one process's shard of its model."""
     return f"{run_id} {division.fingerprint(rank)}"
 
 
 def fragment_file(folder: Path, fragment: int) -> Path:
-    """The file with a shard of one fragment."""
+    """The path of the file with this process's shard of one fragment."""
     return folder / f"{fragment}.safetensors"
 
 
@@ -85,7 +86,7 @@ def read_fragment(path: Path, about: str) -> tuple[Tensor, tuple[int, str]]:
 
 
 def share_done_in(path: Path) -> float:
-    """How far the run was when this file was written. Raises one of `READ_ERRORS`."""
+    """The run's progress, from 0 to 1, when this file was written. Raises one of `READ_ERRORS`."""
     with safe_open(path, "pt") as file:
         return float((file.metadata() or {}).get("share_done", 1.0))
 
@@ -95,8 +96,8 @@ def _crc(values: Tensor, version: str) -> str:
 
 
 def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
-    """The start of a safetensors file. The library would copy the values, and hold the
-    interpreter's lock while it writes them.
+    """Build a safetensors header by hand. The library would copy the values, and hold the GIL while
+    it writes them.
     """
     entry = {"dtype": "F32", "shape": [len(values)], "data_offsets": [0, values.nbytes]}
     text = json.dumps({"__metadata__": metadata, "values": entry}).encode()
@@ -105,8 +106,10 @@ def _header(values: Tensor, metadata: dict[str, str]) -> bytes:
 
 
 class SavedShard:
-    """The files in `folder`, if there is one. `about` identifies the run and the shard.
-    `machine_bytes` is the size of all shards on the site's fullest machine.
+    """Saves the shard `values` in `folder`, and loads it from there. Does nothing without a folder.
+
+    `about` comes from `about_shard`. `machine_bytes` is the size of all shards on the site's
+    fullest machine, which determines how often a fragment may be saved.
     """
 
     def __init__(
@@ -152,7 +155,9 @@ class SavedShard:
 
     @contextmanager
     def changing(self, fragment: int, version: Version, saves: bool) -> Iterator[None]:
-        """The shard becomes this version inside the block."""
+        """Wrap the update of a fragment's shard to `version`. With `saves`, it is saved
+        afterwards.
+        """
         self._current[fragment] = None
         yield
         self._current[fragment] = version
@@ -162,14 +167,16 @@ class SavedShard:
             self._save_queue.put((fragment, version))
 
     def stop(self, limit_s: float) -> None:
-        """Finish the files that are due, if there is time."""
+        """Wait up to `limit_s` for the queued files to be written, and drop the rest."""
         self._save_queue.put(None)
         if self._thread.is_alive():
             self._thread.join(limit_s)
         self._is_stopped = True
 
     def finish(self, keeps: bool) -> None:
-        """After `stop`, if the run is over: save the final model, or else delete the files."""
+        """After `stop`, if the run is over: save the final model if `keeps`, or delete the
+        files.
+        """
         if self._folder is None:
             return
         if not keeps:
@@ -217,6 +224,6 @@ class SavedShard:
         with temporary.open("wb") as file:
             file.write(_header(values, metadata))
             file.write(byte_view(values))
-        if self._current[fragment] is version:  # otherwise it changed while we read it
+        if self._current[fragment] is version:  # otherwise an install changed it meanwhile
             temporary.replace(fragment_file(folder, fragment))
             self._written[fragment] = version

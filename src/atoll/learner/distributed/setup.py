@@ -1,4 +1,9 @@
-"""Divides the model among the processes, and takes all the memory that Atoll will need for it."""
+"""Builds a process's `Operations` while the learner joins (`learner/join.py`).
+
+This divides the model among the processes, checks that the machines have enough memory and disk
+space, and allocates the memory for cuts and installs, so that a site fails now and not in the
+middle of training.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +45,10 @@ def operations_for(
     run_id: str = "",
     folder: Path | None = None,
 ) -> Operations:
-    """This process's `Operations`, not started yet. Its shard is saved in `folder`, if there is
-    room. All processes call this together, and all raise JoinError if one has too little memory.
+    """Create this process's `Operations`, without starting it. The process's shard of the published
+    model is saved in `folder`, if there is room.
+
+    All processes call this together, and all raise JoinError if any has too little memory.
     """
     own = ranks.agreed(lambda: msgspec.to_builtins({name: weights.box(name) for name in weights}))
     boxes = msgspec.convert(ranks.exchange(own), list[dict[str, Box]])
@@ -62,7 +69,7 @@ def operations_for(
     here = machines[socket.gethostname()]
     ranks.agreed(lambda: _check_memory(here))
     ranks.agreed(model.allocate)
-    # A copy is only of use if every process has its shard.
+    # A copy on disk is only useful if every process can save its shard.
     reasons = ranks.exchange("" if folder is None else _why_no_room(folder, needs, here))
     if any(reasons):
         if ranks.is_first:
@@ -83,7 +90,9 @@ def operations_for(
 
 
 def saved_versions(ranks: Ranks | Alone, operations: Operations) -> dict[int, Version]:
-    """Read the shards from disk. Returns the fragments of which all have the same version."""
+    """Load the saved shards from disk. Returns the version of each fragment for which all processes
+    have loaded the same version.
+    """
     own = [operations.saved.load(fragment) for fragment in range(len(operations.versions))]
     versions = {}
     for fragment, (first, *others) in enumerate(zip(*ranks.exchange(own), strict=True)):
@@ -114,7 +123,7 @@ def _why_no_room(folder: Path, own: Needs, processes: list[Needs]) -> str:
     """Why this machine's shards would take too much of the disk. Empty if they fit."""
     with suppress(OSError):
         if sum(file.stat().st_size for file in folder.iterdir()) >= own.disk:
-            return ""  # after a restart they are there already, and are only replaced
+            return ""  # after a restart, the files exist already and are only replaced
     needed_bytes, free_bytes = sum(process.disk for process in processes), free_disk_bytes(folder)
     if needed_bytes <= DISK_SHARE * free_bytes:
         return ""

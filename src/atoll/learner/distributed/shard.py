@@ -1,21 +1,24 @@
-"""A process's shard of the published model, in fp32 in host memory, and the arithmetic on it.
+"""Holds a process's shard of the published model, and does the arithmetic of cuts and installs.
 
-`rounded` below is a value in the dtype of the model's tensor. Without it, a bf16 model's rounding
-would count as work. Differences are taken in that dtype too: those of close values are exact.
+The shard is the last installed version of the values that this process owns, in fp32 in host
+memory. With `theta` for the model's current values and `published` for the shard:
 
-    a cut              encode(theta - rounded(published))
+    cut                encode(theta - rounded(published))
     install, "set"     theta <- rounded(next)
     install, "keep"    theta <- theta + (rounded(next - accepted) - rounded(published))
 
-`accepted` is this learner's own work that the `next` version already contains. Everything but the
-last addition is computed beforehand, so that the training thread makes one pass over the values.
+`rounded` converts to the dtype of the model's tensor. Without it, a bf16 model's rounding error
+would count as training. Differences are also taken in that dtype, which is exact for close values.
+`accepted` is this learner's own work that the `next` version already contains. Everything except
+the last addition is computed in advance, so the training thread goes over the values only once.
 
-Buffers, such as BatchNorm statistics, are measurements, not work that adds up. An install always
-sets them, and a pseudo-gradient contains their values: differences from different versions could
-make a variance negative.
+Module buffers, such as BatchNorm statistics, are measurements whose changes can't be added up:
+differences from different versions could make a variance negative. So a pseudo-gradient contains
+their values, and an install always overwrites them.
 
-The shard is the *installed* version. It changes in place (`advance`) only after the install, so
-there is never a second copy. Nothing here touches the model: values come and go in a `Staging`.
+The shard is updated in place (`advance`) after the install, so there is never a second copy. This
+module never touches the model: values are passed in and out in a `Staging`. For the terms slice,
+portion and block, see `division.py`.
 """
 
 from __future__ import annotations
@@ -40,8 +43,8 @@ from atoll.tensors.tile_files import TileFile, sum_of_bits
 from atoll.tensors.tiles import ALIGN, Tile
 
 WINDOW_NUMEL = 1 << 20
-"""A kernel gets this many values at a time: few enough for the cache, and enough that the Python
-between two calls hardly counts."""
+"""The most values in one kernel call: few enough for the CPU's cache, and enough to make the Python
+overhead negligible."""
 
 Staging = Mapping[Slice, Tensor]
 """Flat memory for each slice of a fragment, in the dtype of its tensor, on any device."""
@@ -49,10 +52,12 @@ Dtypes = Mapping[str, torch.dtype]
 
 
 class Encoded(NamedTuple):
-    """A portion of a pseudo-gradient: its blocks encoded, and the shared ones also as they are."""
+    """One process's portion of a pseudo-gradient."""
 
     file: TileFile
+    """All blocks of the portion, encoded."""
     shared: Tensor
+    """Unencoded copies of the blocks that may have other owners too (`Portion.shared`)."""
 
 
 class NotFiniteError(ValueError):
@@ -61,7 +66,7 @@ class NotFiniteError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class _Overlap:
-    """A slice's values in one window: `in_slice` in the slice, and `in_window` in the window."""
+    """The values that a slice and a window have in common, and their indices in each."""
 
     part: Slice
     in_slice: slice
@@ -69,7 +74,9 @@ class _Overlap:
 
 
 class _Window(NamedTuple):
-    """Some blocks of a portion, whose tensors have the same dtype in the model."""
+    """Consecutive blocks of a portion that one kernel call processes. Their tensors have the same
+    dtype in the model.
+    """
 
     at: slice
     dtype: torch.dtype
@@ -77,7 +84,7 @@ class _Window(NamedTuple):
 
     @property
     def is_one_slice(self) -> bool:
-        """Whether one slice has all its values, as is usual. Then they needn't be copied."""
+        """Whether a single slice fills the window. This usual case needs no copy."""
         in_slice = self.overlaps[0].in_slice
         return bool(in_slice.stop - in_slice.start == self.at.stop - self.at.start)
 
@@ -103,9 +110,11 @@ class ModelShard:
         return zip(*lists, strict=True)
 
     def encode(self, fragment: int, copied: Staging | None, codec: Codec | None) -> list[Encoded]:
-        """Turn a copy of the model's values into a pseudo-gradient. Without a codec, encode the
-        values themselves without loss, or without a copy the installed version's. Raises
-        NotFiniteError.
+        """Encode this process's portions of a fragment. Raises NotFiniteError.
+
+        `copied` is a copy of the model's values. With a `codec`, this encodes their difference from
+        the shard, which is a pseudo-gradient. Without a codec, it encodes the values themselves,
+        losslessly. If `copied` is None, the shard's own values take its place.
         """
         found = []
         for portion, values, windows in self._portions_of(fragment):
@@ -118,7 +127,7 @@ class ModelShard:
                 model = published if copied is None else _gathered(window, copied, published)
                 if codec is not None and not portion.tile.is_buffer:
                     self._kernels.cut_(model, published, file, start)
-                    if len(shared):  # that is rare, so the kernel doesn't keep the change
+                    if len(shared):  # rare, so recompute the change that the kernel discards
                         _keep_shared(portion, start, change_of(model, published), shared)
                 else:
                     if codec is not None:  # a bf16 model only has a rounded copy of a buffer
@@ -141,7 +150,9 @@ class ModelShard:
         keeps: bool,
         out: Staging,
     ) -> None:
-        """Compute what an install has to add to the model's values, or else replace them with."""
+        """Decode an install into `out`. With `keeps`, the result has to be added to the model's
+        parameters. Otherwise it replaces them. The shard doesn't change.
+        """
         for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
             (full, increments), adds = updates[number], keeps and not portion.tile.is_buffer
             terms = [(increment, 1.0) for increment in increments]
@@ -156,9 +167,10 @@ class ModelShard:
                     )
 
     def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
-        """Become the next version. Returns this process's part of its `tile_files.checksum`.
+        """Update the shard to the next version. Returns this process's term of the version's
+        `tile_files.checksum`.
 
-        This empties `updates`, so that a full copy is freed as the shard fills up.
+        This empties `updates`, so that a downloaded full copy is freed as the shard fills up.
         """
         total = 0
         for _, values, windows in self._portions_of(fragment):
@@ -170,7 +182,7 @@ class ModelShard:
         return total % 2**32
 
     def slices(self, fragment: int) -> Iterator[tuple[Slice, Tensor]]:
-        """The published values of each slice. Don't write to them."""
+        """Yield each slice of a fragment with its published values. Don't write to them."""
         for portion, values, _ in self._portions_of(fragment):
             for placed in portion.placed:
                 found = values[placed.at : placed.at + placed.numel]
@@ -178,7 +190,7 @@ class ModelShard:
 
 
 def portion_of(file: TileFile, portion: Portion) -> TileFile:
-    """A file with only a portion's blocks."""
+    """Extract a portion's blocks from the file of a whole tile."""
     if portion.size == file.size:
         return file
     found = TileFile.empty(file.codec, portion.size)
@@ -188,11 +200,11 @@ def portion_of(file: TileFile, portion: Portion) -> TileFile:
 
 
 def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> TileFile:
-    """A tile's file, from the portions of all its owners."""
+    """Assemble a tile's file from the encoded portions of all its owners."""
     files = [encoded.file for _, encoded in portions]
     if len(files) == 1:
         return files[0]
-    is_mixed = any(file.codec != files[0].codec for file in files)  # exact, from several dtypes
+    is_mixed = any(file.codec != files[0].codec for file in files)  # lossless, several dtypes
     whole = TileFile.empty("fp32" if is_mixed else files[0].codec, tile.size)
     for (portion, _), file in zip(portions, files, strict=True):
         _put(whole, portion.blocks, TileFile.of("fp32", file.values()) if is_mixed else file)
@@ -218,7 +230,7 @@ def by_block(file: TileFile) -> list[Tensor]:
 
 
 def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
-    """Large slices are split, and small ones share a window."""
+    """Divide a portion into windows. Large slices are split, and small slices share a window."""
     windows: list[_Window] = []
     for placed in portion.placed:
         dtype = dtypes[placed.slice.name]
@@ -240,13 +252,16 @@ def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
 
 
 def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
+    """Split a slice's range in its portion into ranges that each fit into one window."""
     stop = placed.at + placed.numel
     for start in range(placed.at // ALIGN * ALIGN, stop, WINDOW_NUMEL):
         yield max(start, placed.at), min(start + WINDOW_NUMEL, stop)
 
 
 def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
-    """The model's values in a window, on the host. Those of other processes are unchanged."""
+    """The model's values in a window, in host memory. Values that other processes own are filled in
+    from `published`, so that their change is zero.
+    """
     if window.is_one_slice:
         (overlap,) = window.overlaps
         return copied[overlap.part][overlap.in_slice].to(HOST)
@@ -258,7 +273,7 @@ def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
 
 @contextmanager
 def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
-    """Host memory for a window's values, which are in `out` after the block."""
+    """Provide host memory for a window's values, and copy them to `out` when the block ends."""
     first = window.overlaps[0]
     if window.is_one_slice and out[first.part].is_cpu:
         yield out[first.part][first.in_slice]
@@ -270,7 +285,7 @@ def _scattering(window: _Window, out: Staging) -> Iterator[Tensor]:
 
 
 def _only_own(window: _Window, values: Tensor) -> Tensor:
-    """A window's values, with zeros in place of those of other processes."""
+    """A window's values, with zeros for the values that other processes own."""
     if window.is_one_slice:
         return values
     own = torch.zeros_like(values)

@@ -1,10 +1,12 @@
-"""A learner with several processes: they all do the same operations between the same two steps.
+"""Keeps the processes of one learner in step, so that all do the same cuts and installs together.
 
-At each boundary, every process reports which operations it is ready to do (`Status`), and reads the
-rows from the previous boundary. If an operation was ready in every process then, they all do it
-now. The rows are one step old, so no process waits longer than it already does for the training
-loop's collectives. The run's progress and the decision to stop come from the same rows, so all
-processes agree on them.
+At each boundary (between two optimizer steps), every process sends a `Status` that says how many
+operations it is ready to do, and reads the statuses from the previous boundary. If an operation was
+ready in every process then, they all do it now. Because the statuses are one step old, no process
+waits longer than it already does for the training loop's collectives.
+
+The run's progress and the decision to stop come from the same statuses, so all processes agree on
+them too.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ MIN_PATIENCE_S = 5.0
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
+"""The values of `Status.end`. `CRASHED` means that one of Atoll's threads has raised."""
 _PROGRESS = msgspec.json.Decoder(RunProgress)
 
 
 class Together:
-    """Replaces `OneProcess` in each process of a learner that has several. Only the first process
-    has a `driver`.
+    """Coordinates a learner that has several processes. It has the same methods as `OneProcess`.
+
+    Each process has an instance, but only the first process has a `driver`.
     """
 
     can_leave_alone = False
@@ -49,9 +53,12 @@ class Together:
     ):
         self.ranks, self.operations, self.driver = ranks, operations, driver
         self._local_channel = channel
-        """The driver's, in the first process. In all, it says whether a thread has crashed."""
+        """In the first process, the driver's channel. In every process, it records crashed
+        threads.
+        """
         self.channel = Channel()
-        """Not the driver's channel. It is filled from the rows, so every process sees the same."""
+        """The channel that the learner reads. It is filled from the statuses, so it is the same in
+        every process."""
         self.tokens = 0
         """Tokens that all processes have trained on, as of the previous boundary."""
         self.leaves_within_s = math.inf
@@ -76,15 +83,18 @@ class Together:
 
     @property
     def must_stop(self) -> bool:
-        """See `OneProcess`."""
+        """Whether the run has told the loop to stop, as of the last boundary."""
         return self.channel.progress.must_stop
 
     def must_leave(self, was_told: bool) -> bool:
-        """Decided by the rows, not by `was_told`, so that all loops end after the same step."""
+        """Whether the loop has to end. This ignores `was_told` and uses the gathered statuses, so
+        that all processes' loops end after the same step.
+        """
         return self.leaves_within_s < math.inf
 
     def cross(self, report: StepReport, *, is_closing: bool = False, stop: bool = False) -> None:
-        """Do the operations that were ready everywhere at the previous boundary, and send our row.
+        """Cross a boundary: do the operations that were ready in all processes at the previous
+        boundary, and send this process's status.
 
         This only waits for processes that haven't yet reached the previous boundary.
         """
@@ -107,9 +117,7 @@ class Together:
     def cross_until(
         self, report: StepReport, should_stop: Callable[[LearnerDriver], bool], *, is_closing: bool
     ) -> None:
-        """Keep doing operations, without training, until `should_stop` is true in the first
-        process.
-        """
+        """Do operations, without training, until `should_stop` is true in the first process."""
         while True:
             stop = self.driver is not None and should_stop(self.driver)
             self.cross(report, is_closing=is_closing, stop=stop)
@@ -124,7 +132,9 @@ class Together:
             time.sleep(PAUSE_S)
 
     def wait(self, report: StepReport, condition: Callable[[], bool], limit_s: float) -> None:
-        """Do operations, without training, until `is_there()`. All processes stop together."""
+        """Do operations, without training, until `condition()` is true, the run is over, or the
+        time runs out. All processes return together.
+        """
         self.cross(report)
         until_s = self.now_s + limit_s
         while not condition() and self.now_s < until_s and self.channel.over is None:
@@ -132,11 +142,13 @@ class Together:
             self.cross(report)
 
     def rest(self, report: StepReport, is_over: Callable[[], bool]) -> None:
-        """See `OneProcess`."""
+        """Do operations, without training, until `is_over()` is true or the run is over."""
         self.wait(report, is_over, math.inf)
 
     def wait_until_joined(self, limit_s: float) -> str:
-        """See `OneProcess`. From here on, the processes watch each other."""
+        """Install versions until every fragment is present. Returns the reason on failure. This
+        also starts the `Lifeline`, which notices dead processes.
+        """
 
         def should_stop(driver: LearnerDriver) -> bool:
             of_driver = driver.channel
@@ -179,17 +191,20 @@ class Together:
         self.say_goodbye()  # the run is over, so a restart would gain nothing
 
     def say_goodbye(self) -> None:
-        """From now on, this process may exit without ending the others, which may be saving."""
+        """Tell the other processes that this process's exit is no crash. They may still be
+        saving.
+        """
         self._lifeline.close(says_goodbye=True)
 
     def stop(self, limit_s: float, is_in_order: bool) -> None:
-        """See `OneProcess`."""
+        """Stop the threads. Unless `is_in_order`, don't wait for operations in progress."""
         self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
             self.driver.wait_until_ended(limit_s)
         self.operations.stop(limit_s if is_in_order else 0.1)
 
     def _apply_statuses(self, statuses: Sequence[Status]) -> None:
+        """Update `channel` and the totals from the statuses of all processes."""
         channel, first = self.channel, statuses[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
         num_steps = [status.num_steps for status in statuses if not status.is_closing]

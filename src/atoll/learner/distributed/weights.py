@@ -1,4 +1,8 @@
-"""Where a process keeps the values that are merged."""
+"""Looks up this process's local part of each tensor that is merged.
+
+`Weights` covers plain models, DDP, FSDP2 and tensor parallelism. `zero.py` has a subclass for
+DeepSpeed.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ from atoll.tensors.describe import is_sharded, local_shard
 
 
 class Weights(Mapping[str, Tensor]):
-    """This process's part of each tensor, looked up anew for each use.
+    """Maps each tensor's name to its local shard, which is looked up again on every access.
 
-    Moving a model replaces its buffers, and under FSDP2 the shards inside its parameters. Some
-    modules also replace a buffer at every step. A tensor that we kept would then be dead memory.
+    Caching the shards wouldn't work. Moving a model replaces its buffers and, under FSDP2, the
+    shards inside its parameters. Some modules also replace a buffer at every step.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor], model: nn.Module | None = None):
@@ -39,19 +43,19 @@ class Weights(Mapping[str, Tensor]):
         return len(self.given)
 
     def box(self, name: str) -> Box:
-        """Which part of the whole tensor that is."""
+        """Which part of the whole tensor this process has."""
         return Box.of(self.given[name])
 
     def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
-        """These tensors were written: update the copies that the forward pass uses. All processes
-        call this together. `boxes` are their parts.
+        """After these tensors were written, update the copies that the forward pass uses. All
+        processes call this together. `boxes` says, by rank, which parts each process has.
         """
         if self._is_sharded:
             reshard(self._model)
 
 
 def modules_of(model: nn.Module | None) -> list[nn.Module]:
-    """A model and all modules inside it. A script that merges bare tensors has none."""
+    """A model and all its submodules. Empty for a script that merges bare tensors."""
     return [] if model is None else list(model.modules())
 
 

@@ -1,13 +1,14 @@
-"""DeepSpeed's ZeRO, whose optimizer trains an fp32 copy of the weights.
+"""Support for DeepSpeed's ZeRO, whose optimizer trains an fp32 copy of the weights.
 
-That copy overwrites the model at every step, so it is what Atoll cuts and installs. Each process
-has a range of each flattened parameter. After an install, the model is updated from it:
+That copy overwrites the model at every step, so Atoll has to read and write the copy instead of the
+model. Each process has a range of each flattened parameter. After installing a merged version in
+the copy, Atoll updates the model from it:
 
     stages 1 and 2    every process has the whole model, so each broadcasts its range
     stage 3           the model is partitioned in the same way, and gathered when it is used
 
-DeepSpeed's public functions for this gather whole tensors or copy them, so this file uses some of
-its attributes. `tests/learner/distributed/test_zero.py` runs the real package.
+DeepSpeed's public functions for this gather or copy whole tensors, so this file uses some of its
+internal attributes. `tests/learner/distributed/test_zero.py` checks them against the real package.
 """
 
 from __future__ import annotations
@@ -35,11 +36,13 @@ FLAT_COPIES = (
     "single_partition_of_fp32_groups",
     "fp32_groups_flat_partition",
 )
-"""Where the optimizers of stage 3, of stages 1 and 2, and for bf16 alone keep their fp32 copies."""
+"""The attribute with the fp32 copies: for stage 3, for stages 1 and 2, and for bf16 without
+ZeRO.
+"""
 
 
 def set_accumulation(engine: Any, accumulation: int) -> None:
-    """An engine has its own copy of the accumulation, from its config."""
+    """Change an engine's gradient accumulation. The engine has its own value, from its config."""
     one_batch = engine.train_batch_size() // engine.gradient_accumulation_steps()
     engine.set_train_batch_size(one_batch * accumulation)
 
@@ -52,8 +55,8 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     if kind is None:
         return None
     # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
-    # Those needn't refer to their engine, but every engine refers to its class. A list of all
-    # objects would crash any other thread that is in the middle of building a tuple.
+    # These needn't refer to their engine, but every engine refers to its class, so search from
+    # there. `gc.get_objects()` would crash any other thread that is building a tuple.
     places = set(map(place_of, parameters))
     referrers = gc.get_referrers(*_with_subclasses(kind))
     for engine in [referrer for referrer in referrers if issubclass(type(referrer), kind)]:
@@ -67,12 +70,13 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
 
 def _with_subclasses(kind: type) -> list[type]:
     kinds = [kind]
-    for known in kinds:  # it grows meanwhile
+    for known in kinds:  # the list grows during the loop
         kinds += known.__subclasses__()
     return kinds
 
 
 def _why_unsupported(engine: Any) -> str:
+    """Why Atoll can't merge this engine's weights; empty if it can."""
     optimizer = engine.optimizer
     if engine.pipeline_parallelism:
         return "pipeline parallelism isn't supported. Use ZeRO stage 3 instead of a PipelineModule"
@@ -94,7 +98,7 @@ def _flat_copies(optimizer: Any) -> list[Tensor]:
 
 
 class ZeroWeights(Weights):
-    """The optimizer's fp32 ranges in place of the parameters. Buffers are the model's own."""
+    """Maps each parameter to this process's range of the fp32 copy. Buffers come from the model."""
 
     def __init__(self, tensors: Mapping[str, Tensor], engine: Any):
         super().__init__(tensors, engine.module)
@@ -122,7 +126,7 @@ class ZeroWeights(Weights):
         return found
 
     def box(self, name: str) -> Box:
-        """See `Weights`."""
+        """Which range of the flattened tensor this process has."""
         if name not in self._trained:
             return super().box(name)
         parameter = self._trained[name]
@@ -138,7 +142,9 @@ class ZeroWeights(Weights):
         return Box((whole,), (start,), (min(numel, whole - start),))
 
     def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
-        """See `Weights`."""
+        """Copy these tensors from the fp32 copy into the model. All processes call this
+        together.
+        """
         trained = {name: self._trained[name] for name in names if name in self._trained}
         with explain_lost_connection():
             if self._is_stage_3:
@@ -157,7 +163,7 @@ class ZeroWeights(Weights):
                 dist.broadcast(values, rank)
 
     def _update_partitions(self, trained: Mapping[str, Any]) -> None:
-        """The same as the end of DeepSpeed's own step."""
+        """For stage 3: update the model's partitions, as DeepSpeed does at the end of its step."""
         optimizer = self._optimizer
         optimizer.empty_partition_cache()
         for name, parameter in trained.items():
@@ -170,9 +176,10 @@ class ZeroWeights(Weights):
 
 
 class ZeroSteps(Optimizer):
-    """An engine's optimizer as an ordinary one, for hooks.
+    """Presents an engine's optimizer as a torch `Optimizer`, so that step hooks run once per step.
 
-    The torch optimizer inside steps once for each group, and before the model is updated.
+    Hooks on the torch optimizer inside the engine wouldn't do: it steps once for each parameter
+    group, and before the model is updated.
     """
 
     def __init__(self, engine: Any):
@@ -188,7 +195,7 @@ class ZeroSteps(Optimizer):
 
     @classmethod
     def of(cls, engine: Any) -> ZeroSteps:
-        """The one for this engine."""
+        """The engine's `ZeroSteps`, which is created on first use."""
         return getattr(engine.optimizer.step, "zero_steps", None) or cls(engine)
 
     @property
@@ -197,5 +204,5 @@ class ZeroSteps(Optimizer):
         return bool(getattr(self._zero, "overflow", False))
 
     def step(self, *args: Any, **options: Any) -> Any:
-        """DeepSpeed's step."""
+        """Run DeepSpeed's optimizer step."""
         return self._step(*args, **options)

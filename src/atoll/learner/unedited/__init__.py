@@ -1,13 +1,19 @@
-"""Makes a training command one site of a run, without changing it: `atoll run -- COMMAND`.
+"""Turns an unedited training command into one site of a run: `atoll run -- COMMAND`.
 
-    atoll run             starts the command, restarts it, and stops it          `launcher/node/`
-     └ trl sft            every Python process loads a hook at its start         `boot/`
+    atoll run             the supervisor: starts, restarts and stops the command  `launcher/node/`
+     └ trl sft            every Python process loads an import hook at startup    `boot/`
         └ torchrun
-           └ python       imports a trainer, which gets Atoll's callback         `hooks.py`
-                          or steps an optimizer, and its job is guessed          `any_loop.py`
-                          and the lines after its loop get the final model       `last_lines.py`
-                          or trains without an optimizer, and is stopped         `no_optimizer.py`
+           └ python       the training process
 
-The learner and the supervisor talk past the launchers between them (`common/protocol/site.py`). A
-command either joins the run or is stopped: it never goes on training alone.
+What happens in the training process depends on the script:
+
+    it uses a known trainer      the trainer gets Atoll's callback               `hooks.py`
+    it has its own loop          it joins at the first optimizer step,           `any_loop.py`
+                                 with a job that Atoll guesses,                  `guess/`
+                                 and the code after the loop gets the result     `last_lines.py`
+    it has no torch optimizer    it is stopped with an explanation               `no_optimizer.py`
+
+The training process and the supervisor communicate through environment variables and a file, so any
+launchers may lie between them (`common/protocol/site.py`). A command either joins the run or is
+stopped: it never goes on training alone.
 """

@@ -1,12 +1,12 @@
-"""Joins a run from a training loop that Atoll knows nothing about. This is a best effort.
+"""Joins a run from a plain PyTorch training loop that doesn't call Atoll. This is a best effort.
 
-An optimizer's first step shows that training has begun, and which parameters are trained. The model
-and the job are guessed then (`atoll.learner.unedited.guess`), and from there on the loop is a
-`Site` like any other.
+`hooks.py` calls `AnyLoop` before every optimizer step. The first step shows that training has
+begun, and which parameters are trained. Atoll then guesses the model and the job (`guess/`), and
+joins through a `Site`, as an adapter for a trainer would.
 
-A loop may have several optimizers, as in a GAN. Their updates are skipped until each has stepped
-once. Then the last one is known, after whose step it is safe to install new weights, and the model
-joins as it was initialised.
+A loop may have several optimizers, as in a GAN. New weights can only be installed safely after the
+last of them has stepped, so Atoll waits until each has stepped once to learn their order. These
+first updates are skipped, so that the model joins with its initial weights.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ log = logging.getLogger("atoll.learner")
 
 
 class _GuessedSite(Site):
+    """A `Site` whose job is guessed. `guesses` describes the guesses for the user."""
+
     def __init__(self, guesses: str) -> None:
         super().__init__()
         self._guesses, self._finds_loader = guesses, True
@@ -64,7 +66,7 @@ class _GuessedSite(Site):
         return self._runtime
 
     def follow(self, models: Sequence[nn.Module], loader: DataLoader[Any] | None) -> None:
-        """In place of `watch` and `share`. The loop is already reading its loader."""
+        """Replaces `watch` and `share` for a loop that is already reading its loader."""
         for model in models:
             self.watch(model)
         self._dealer.follow(models, loader)
@@ -78,27 +80,32 @@ class _GuessedSite(Site):
             log.warning(CRASHED)
 
     def _counted_tokens(self) -> int:
-        """A loop may never call the model as a whole. Then every step counts the same."""
+        """At least 1. If a loop only calls submodules, no tokens are seen, and all steps count
+        equally.
+        """
         return super()._counted_tokens() or 1
 
 
 class AnyLoop:
-    """Watches the steps of all optimizers in this process."""
+    """Watches the steps of all optimizers in this process, and joins the run when training
+    begins.
+    """
 
     def __init__(self) -> None:
         self._learner: LearnerRuntime | None = None
         self._last_lines: LastLines | None = None
         self._trained: dict[Optimizer, set[int]] = {}
-        """The parameters of each optimizer that has stepped, in the order of their first steps."""
+        """The ids of each optimizer's trained parameters, in the order of the optimizers' first
+        steps."""
         self._num_skipped = 0
 
     @property
     def is_responsible(self) -> bool:
-        """False if the script has joined by itself."""
+        """Whether this object handles the training. False if the script has joined by itself."""
         return current_learner() is self._learner
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Join, once all optimizers are known."""
+        """Call this before each optimizer step. It joins once all optimizers have been seen."""
         if not self.is_responsible:
             return
         if self._learner is not None and optimizer in self._trained:
@@ -123,21 +130,26 @@ class AnyLoop:
             self._join()
 
     def before_forward(self, engine: Any) -> None:
-        """Join with a DeepSpeed engine that is about to train, unless it has no ZeRO."""
+        """Call this before a DeepSpeed engine's forward pass. With ZeRO, it joins at the first one
+        that computes gradients.
+        """
         is_first = self.is_responsible and self._learner is None and torch.is_grad_enabled()
         if is_first and engine.zero_optimization():
             self._join_or_exit([engine.optimizer], engine.module)
 
     def before_group_is_destroyed(self) -> None:
-        """Leave now, because the remaining work can't be sent without the process group."""
+        """Leave the run now, because the remaining work can't be sent without the process group."""
         if self._last_lines is not None and sys.exception() is None:
             self._last_lines.leave()
 
     def _join(self) -> None:
+        """Join with the optimizers that have stepped, except those that only wrap other
+        optimizers.
+        """
         working = dict(self._trained)
         for optimizer, own in self._trained.items():
             of_others = [ids for other, ids in working.items() if other is not optimizer]
-            if own <= set[int]().union(*of_others):  # a wrapper, which steps before its workers
+            if own <= set[int]().union(*of_others):  # a wrapper: the inner optimizers follow
                 del working[optimizer]
         self._join_or_exit(list(working))
 
@@ -146,7 +158,7 @@ class AnyLoop:
     ) -> None:
         try:
             self._guess_and_join(optimizers, known_model)
-        except JoinError as error:  # the script might catch it, and train on alone
+        except JoinError as error:  # the script might catch it, and go on training alone
             raise SystemExit(f"atoll: {error}") from None
 
     def _guess_and_join(self, optimizers: list[Optimizer], known_model: nn.Module | None) -> None:

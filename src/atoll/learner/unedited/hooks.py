@@ -1,10 +1,14 @@
-"""What `atoll run` does inside a process that has imported a training library.
+"""Patches training libraries in a process that `atoll run` has started.
 
-A known trainer gets Atoll's integration when it starts to train. Until one does, `AnyLoop` watches
-for an optimizer's step. A script that calls Atoll itself is left alone.
-Other packages add theirs with an entry point (`boot/sitecustomize.py`).
+`boot/sitecustomize.py` calls each public function here with a library's module, right after that
+module is imported. Its table `HOOKS` says which function belongs to which module. Other packages
+can add their own functions with an entry point.
 
-These functions run in the middle of the library's import, so they import nothing until later.
+A known trainer gets Atoll's integration when it starts to train. Until then, `AnyLoop` watches for
+an optimizer step, in case the script has its own loop. A script that calls Atoll itself is left
+alone.
+
+The library is usually still being imported when these functions run, so most imports are deferred.
 """
 
 from __future__ import annotations
@@ -26,10 +30,11 @@ from atoll.learner.unedited.guess.command import data_source
 _has_trainer = False
 """Whether a known trainer has started in this process."""
 _loop: Any = None
+"""The process's `AnyLoop`, once `_any_loop` has created it."""
 
 
 def watch_optimizers(torch: ModuleType) -> None:
-    """Prepare for a training loop that Atoll doesn't know."""
+    """Hook into optimizers and data loaders, to detect a script's own training loop."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
     from atoll.learner.dataloader import sampler_hook
@@ -55,7 +60,7 @@ def watch_optimizers(torch: ModuleType) -> None:
 
 
 def _watch_backward(autograd: ModuleType) -> None:
-    """Prepare for a loop that will never step an optimizer."""
+    """Hook into `backward`, to detect a loop that trains without a torch optimizer."""
 
     @cache
     def updates() -> Any:
@@ -72,7 +77,7 @@ def _watch_backward(autograd: ModuleType) -> None:
 
 
 def _watch_process_group(distributed: Any) -> None:
-    """Most scripts with several processes end by destroying their group."""
+    """Leave the run before the script destroys its process group, as most scripts do at the end."""
 
     def destroy_process_group(original: Callable[[Any], None], group: Any = None) -> None:
         if _loop is not None and group in (None, distributed.group.WORLD):
@@ -83,7 +88,7 @@ def _watch_process_group(distributed: Any) -> None:
 
 
 def _forward_warnings() -> None:
-    """Tell the supervisor of each kind of warning once, so that `atoll up` can show it."""
+    """Send each kind of warning to the supervisor once, so that `atoll up` can show it."""
     reported = set[str]()
 
     def forward(record: logging.LogRecord) -> bool:
@@ -93,13 +98,15 @@ def _forward_warnings() -> None:
             site.tell("warning", record.getMessage())
         return True
 
-    # A handler would keep Python and `join` from printing the log when nobody has set that up.
+    # Use a filter: with a handler, Python and `join` would assume that logging is configured.
     for name in ("atoll.learner", "atoll.kernels"):
         logging.getLogger(name).addFilter(forward)
 
 
 def watch_engines(module: ModuleType) -> None:
-    """Prepare for an unknown loop with DeepSpeed, whose optimizer only steps flat copies."""
+    """Detect a script's own loop with DeepSpeed. The optimizer hook can't, because ZeRO's optimizer
+    steps flat copies instead of the model's parameters.
+    """
 
     def before_forward(engine: Any) -> None:
         if not _has_trainer and engine.optimizer is not None:
@@ -120,12 +127,12 @@ def _any_loop() -> Any:
 
 
 def separate_arguments(module: ModuleType) -> None:
-    """Give every `Trainer` an output folder of its own."""
+    """Give each site's `Trainer` its own output folder."""
     _before(module.TrainingArguments, "__post_init__", own_files.separate_arguments)
 
 
 def separate_pushes(module: ModuleType) -> None:
-    """Let only one site push models and tokenizers."""
+    """Let only one site push models and tokenizers to the Hugging Face Hub."""
     for owner in list(vars(module).values()):
         is_defined_here = isinstance(owner, type) and owner.__module__ == module.__name__
         if is_defined_here and "push_to_hub" in vars(owner):
@@ -133,12 +140,12 @@ def separate_pushes(module: ModuleType) -> None:
 
 
 def watch_uploads(module: ModuleType) -> None:
-    """Say so if a site pushes in a way that `separate_pushes` doesn't cover."""
+    """Warn if a site pushes to the Hub in a way that `separate_pushes` doesn't cover."""
     _before(module.HfApi, "create_commit", lambda _: own_files.warn_of_push())
 
 
 def join_transformers(module: ModuleType) -> None:
-    """Give every `Trainer` the callback."""
+    """Add `AtollCallback` to every Hugging Face `Trainer` when it starts to train."""
 
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.transformers import AtollCallback, continue_curves
@@ -153,7 +160,7 @@ def join_transformers(module: ModuleType) -> None:
 
 
 def join_lightning(module: ModuleType) -> None:
-    """Give Lightning's `Trainer` the callback."""
+    """Add `AtollCallback` to every Lightning `Trainer` when it starts to fit."""
 
     def add_callback(trainer: Any) -> None:
         from atoll.integrations.lightning import AtollCallback, continue_curves, move_checkpoints
@@ -191,7 +198,9 @@ def join_torchtitan(module: ModuleType) -> None:
 
 
 def _takes_over(callbacks: list[object], integration: type) -> bool:
-    """A trainer is starting. Returns whether it needs Atoll's integration."""
+    """Record that a known trainer is starting. Returns whether Atoll has to add its `integration`,
+    which it doesn't if the script has added that or has joined by itself.
+    """
     global _has_trainer
     _has_trainer = True
     return not _has_learner() and not any(
@@ -207,7 +216,7 @@ def _has_learner() -> bool:
 
 
 def _before(owner: type, name: str, hook: Callable[[Any], None]) -> None:
-    """Call `hook` with the object before each call of a method."""
+    """Patch the method `name` of a class, so that each call first calls `hook(self)`."""
 
     def method(original: Callable[..., Any], self: object, /, *args: Any, **options: Any) -> Any:
         hook(self)

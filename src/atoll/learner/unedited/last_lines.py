@@ -1,8 +1,24 @@
-"""Lets the lines after an unknown loop, such as a test and `torch.save`, use the run's final model.
+"""Gives the run's final model to the code after an unedited loop, such as a test and `torch.save`.
 
-The script's first evaluation or save after its last step waits for the run's end. That needs a run
-which ends with its loops, and a single process: of several, often only one evaluates or saves, but
-all have to leave together. If the run ends before the loop, the script is ended.
+When a site's loop ends, the other sites may still be training, so its model isn't final yet. The
+script doesn't tell Atoll that its loop has ended, so `LastLines` infers it. The first of these
+events decides which model the script ends up with, and later events change nothing:
+
+    event                                     method             result
+    the run ends before the loop              `run_has_ended`    the script is ended
+    an evaluation, save or load after the     `_before_use`      wait for the run's end, and
+    loop (`guess/script_loop.py`)                                load the final model
+    the script destroys its process group     `leave`            keep the own model, and warn
+    the process exits                         `_at_exit`         keep the own model, and warn
+
+Waiting needs a run that ends when its sites' loops do, and a site with a single process. With
+several processes, often only one evaluates or saves, but all have to leave the run together.
+
+If the process exits with the learner still open, these steps happen in order:
+
+    1. `_at_exit`: if the script has crashed after its loop, report that training is done
+    2. `_at_exit`: if it hasn't crashed, warn that what it saved isn't the merged model
+    3. the learner's own exit handler leaves the run, unless step 1 has done so
 """
 
 from __future__ import annotations
@@ -51,20 +67,27 @@ log = logging.getLogger("atoll.learner")
 
 
 class LastLines:
-    """Call `watch` after joining, and `run_has_ended` when the learner's `step` returns False."""
+    """Watches for the end of an unedited loop. `learner` must already have joined. `loop` is None
+    if the script's loop couldn't be read from its source.
+
+    Call `watch` once, `stepped` after each step, and `run_has_ended` when the learner's `step`
+    returns False.
+    """
 
     def __init__(self, learner: LearnerRuntime, model: nn.Module, loop: ScriptLoop | None) -> None:
         self._learner, self._model, self._loop = learner, model, loop
         self._training_thread = _this_thread()
         self._is_model_chosen = False
-        """Whether it is decided which model the last lines get."""
+        """Whether one of the events in the module's docstring has happened."""
         self._has_evaluated = False
         """Whether the model has been evaluated since its last step."""
         self._may_wait = self._has_ranks = False
         """The argument of `watch`, and whether the site had several processes then."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
-        """Look out for the first evaluation or save after the loop."""
+        """Start watching. Without `may_wait`, the script never waits for the final model, and only
+        gets a warning at exit.
+        """
         distributed = torch.distributed
         self._may_wait = may_wait
         self._has_ranks = (
@@ -93,7 +116,7 @@ class LastLines:
         self._has_evaluated = False
 
     def run_has_ended(self) -> NoReturn:
-        """End the loop."""
+        """Leave the run, and end the script by raising `TrainingOver`."""
         self._is_model_chosen = True
         self._learner.close()
         log.warning(explain(CUT_OFF, site.audience()))
@@ -105,6 +128,7 @@ class LastLines:
         self._learner.close()
 
     def _save(self, original: Callable[..., None], *args: Any, **options: Any) -> None:
+        """Wraps `torch.save`."""
         self._before_use()
         file = args[1] if len(args) > 1 else options.get("f")
         if isinstance(file, str | os.PathLike):  # torch doesn't open it with Python's `open`
@@ -114,12 +138,13 @@ class LastLines:
     # Otherwise a compiled model would compile Atoll too.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_forward(self, *_: object) -> None:
+        """Treat a forward pass without gradients, or in `eval()` mode, as an evaluation."""
         if not (torch.is_grad_enabled() and self._model.training):
             self._before_use()
             self._has_evaluated = True
 
     def _before_use(self, *_: object) -> None:
-        """Before an evaluation, a save or a load: after the loop, wait for the final model."""
+        """Called before an evaluation, save or load. If the loop has ended, get the final model."""
         if self._is_model_chosen or _this_thread() != self._training_thread:
             return
         is_crashing = sys.exception() is not None  # as in a `finally` that saves a checkpoint
@@ -130,8 +155,9 @@ class LastLines:
             self._install_final_model()
 
     def _install_final_model(self) -> None:
+        """Leave the run, wait for its end, and load its model. Refuse any further training."""
         learner = self._learner
-        has_own_result = learner.were_weights_replaced  # such as its EMA
+        has_own_result = learner.were_weights_replaced  # the script has loaded, say, its EMA
         learner.close()
         if has_own_result:
             return
@@ -142,7 +168,7 @@ class LastLines:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
 
     def _at_exit(self) -> None:
-        """The only exit handler of this class. It runs while the learner is still open."""
+        """The only exit handler of this class. It runs before the learner's exit handler."""
         if self._may_wait and not self._is_model_chosen and self._has_crashed_after_loop():
             self._finish_despite_crash()
         self._keep_own_model()
@@ -161,7 +187,7 @@ class LastLines:
         if self._has_ranks:  # the other processes may be gone, so the last work can't be sent
             return
         self._learner.close()
-        with suppress(SystemExit):  # it is sent home, and is exiting anyway
+        with suppress(SystemExit):  # raised if the run is suspended; we are exiting anyway
             await_end(self._learner, "")
             site.report(RunEnded())
 
@@ -174,6 +200,9 @@ class LastLines:
 
 
 def _with_contexts(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, then the exception that was being handled when it was raised, and so
+    on.
+    """
     while error is not None:
         yield error
         error = error.__context__

@@ -1,8 +1,9 @@
 """Stops a command that trains without a torch optimizer, as Keras and fastai do.
 
-Atoll joins at an optimizer's first step, so such a command would train alone to its end at every
-site. Backward passes don't show that a command trains: it may be accumulating them, or estimating
-gradients before its real training. Weights that keep changing between them do.
+Atoll joins at an optimizer's first step, so such a command would never join, and every site would
+train alone to the end. Backward passes alone don't prove that a command trains: it may be
+accumulating gradients, or estimating them before its real training. So this module checks whether
+the weights keep changing between backward passes.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from atoll.common.protocol import site
 
 MOST_UPDATES = 20
-"""A preparation may change the weights a few times, as when it prunes them in stages."""
+"""The command is stopped after this many changes. Setup code, such as pruning, may make a few."""
 NUM_COMPARED = 1024
+"""How many values of a parameter are compared."""
 ADVICE = (
     "the command trains without a torch optimizer, as Keras and fastai do, so Atoll can't join the "
     "run for it. Use an optimizer of torch.optim. Or call atoll.join(model) before the loop and "
@@ -30,12 +32,14 @@ ADVICE = (
 
 
 class ManualUpdates:
-    """Call `before_backward` with each loss, until an optimizer has stepped."""
+    """Counts changes of the weights. Call `before_backward` with each loss, until an optimizer has
+    stepped.
+    """
 
     def __init__(self) -> None:
         self._seen: Any = WeakIdKeyDictionary()
-        """By layer: some of its last values, and how often they have changed. A step may have
-        several backward passes, each with another last layer."""
+        """For each last layer: a copy of its first values, and how often they have changed. A step
+        may have several backward passes, each with a different last layer."""
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def before_backward(self, loss: object) -> None:
@@ -52,7 +56,7 @@ class ManualUpdates:
 
 
 def _last_layer_of(loss: object) -> nn.Parameter | None:
-    """The parameter that is closest to a loss in its graph."""
+    """The parameter that is closest to the loss in the autograd graph."""
     losses = loss if isinstance(loss, list | tuple) else [loss]
     waiting = deque[Any](getattr(part, "grad_fn", None) for part in losses)
     seen = set()
@@ -75,7 +79,7 @@ def _is_readable(parameter: Tensor) -> bool:
 
 
 def _script_uses_atoll() -> bool:
-    """Whether code that has led here names Atoll. It will then join by itself when it is ready."""
+    """Whether any calling code refers to `atoll`. Such a script will join by itself later."""
     for called in inspect.stack(context=0):
         if not called.frame.f_globals.get("__name__", "").startswith("atoll."):
             names = called.frame.f_code.co_names

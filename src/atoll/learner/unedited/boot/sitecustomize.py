@@ -1,10 +1,12 @@
-"""Python imports this at the start of every process under `atoll run`.
+"""Installs Atoll's import hooks. Python imports this at the start of every process under
+`atoll run`, which puts this folder on `PYTHONPATH`.
 
-It seeds Python, NumPy and torch alike at all sites. When a training library has been imported, it
-calls a function of `../hooks.py`, or the one that another package names in an entry point. Then it
-runs the `sitecustomize` that it hides, if there is one.
+It gives Python, NumPy and torch the same seed at all sites. After a training library has been
+imported, it calls the matching function of `../hooks.py`, and any function that another package has
+registered as an entry point. Finally, it runs the environment's own `sitecustomize`, which this
+file shadows.
 
-The command may use another Python, older or without Atoll. So this file needs nothing but the
+The command may use another Python, which may be older or lack Atoll. So this file may only use the
 standard library of Python 3.8.
 """
 
@@ -37,14 +39,18 @@ HOOKS = {
     "deepspeed.runtime.engine": "watch_engines",
     "torchtitan.trainer": "join_torchtitan",
 }
+"""For each module, the function of `../hooks.py` to call after that module is imported."""
 SEEDED = {"numpy.random": "seed", "torch": "manual_seed"}
+"""For each module, its function that sets the random seed."""
 ENTRY_POINTS = "atoll.adapters"
 """An entry point's name is the module to wait for. Its function is called with that module."""
 _adapters: dict[str, list[Any]] = {}
 
 
 class AfterImport:
-    """An import finder that lets the other finders do the work, and adds a hook."""
+    """An import finder that delegates to the other finders, and calls our hooks after the
+    import.
+    """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if not (name in HOOKS or name in SEEDED or name in _adapters):
@@ -93,13 +99,14 @@ def _hook(name: str, module: Any) -> None:
 
 
 def _refuse(*_: object) -> None:
+    """Stop a process that trains but can't import Atoll."""
     why = f"the command trains with {sys.executable}, which can't import Atoll: install it there"
     _tell("outcome", json.dumps(["Refused", {"why": why}]))
     raise SystemExit(why)
 
 
 def _tell(kind: str, text: str) -> None:
-    """See `atoll.common.protocol.site.tell`."""
+    """Send an event to the supervisor, like `atoll.common.protocol.site.tell` but without Atoll."""
     with suppress(OSError, KeyError), Path(os.environ["ATOLL_EVENTS"]).open("a") as file:
         file.write(json.dumps([kind, os.getpid(), text]) + "\n")
 
@@ -119,6 +126,6 @@ if __name__ == "sitecustomize":
         random.seed(int(os.environ["ATOLL_SEED"]))
     _imported = [name for name in {**HOOKS, **SEEDED, **_adapters} if name in sys.modules]
     sys.meta_path.insert(0, AfterImport())
-    for _name in _imported:  # as by a .pth file
+    for _name in _imported:  # imported before this file, for example by a .pth file
         _after_import(_name, sys.modules[_name])
     _run_shadowed_sitecustomize()

@@ -1,12 +1,15 @@
-"""Guesses which words of a command name its training data. If those differ between two sites, the
-user has said that the sites have their own data (`core/workload/length.py`).
+"""Guesses which arguments of a command name its training data.
 
+If these arguments differ between two sites, the run assumes that each site has its own data, which
+affects the run's length (`core/workload/length.py`).
+
+    command                                                    names the data
     train.py data_dir=shards/a output_dir=out-a batch=8        shards/a
     train.py a.jsonl                                           a.jsonl
     trl sft --config a.yaml                                    its line `dataset_name: ...`
 
-A word that we miss only makes the run ask for a setting. A wrong one could double the run. So an
-option only counts if its name is a customary one for data.
+Missing an argument only makes the run ask the user for a setting, but counting a wrong one could
+double the run's length. So an option only counts if it has one of the usual names for data.
 """
 
 from __future__ import annotations
@@ -22,20 +25,22 @@ DATA_KEY = re.compile(
     r"([_.-](name|path|dir|root|folder|files?|config|id|index|split|args))*",
     re.IGNORECASE,
 )
+"""Matches the usual names of options for training data, such as `data_dir` or `train_file`."""
 NOT_DATA = re.compile(r"[\d.]*|.*\.py|(.*[^a-z])?(out|save|log|ckpt|checkpoint|result).*")
-"""For a word without an option: a number, a script, or a place for results."""
+"""Matches positional arguments that aren't data: a number, a script, or an output path."""
 CONFIGS = (".yaml", ".yml", ".toml", ".json")
 LARGEST_CONFIG_BYTES = 10**5
 _SETTING = re.compile(r"([\w.-]+)[\"']?[ \t]*[:=][ \t]*([^\n#]+)")
 
 
 def data_source(arguments: Sequence[str]) -> str:
-    """A digest of those words among a script's arguments."""
+    """A digest of the arguments that name a script's training data."""
     named = "\n".join(sorted(_data_among(arguments)))
     return hashlib.sha256(named.encode(errors="replace")).hexdigest()[:16]
 
 
 def _data_among(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the values that name data, from `--key value`, `key=value` and positional arguments."""
     option = ""
     for argument in arguments:
         key, has_value, value = argument.partition("=")
@@ -53,11 +58,12 @@ def _data_among(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _data_in(config: Path) -> Iterator[str]:
+    """Yield the values that name data in a config file. The file is searched, not parsed."""
     try:
         with config.open(encoding="utf-8", errors="replace") as file:
             text = file.read(LARGEST_CONFIG_BYTES)
     except OSError:
         return
     for key, value in _SETTING.findall(text):
-        if DATA_KEY.fullmatch(key) or key == "path":  # as in axolotl's list of data sets
+        if DATA_KEY.fullmatch(key) or key == "path":  # as in axolotl's list of datasets
             yield value.strip(" ,\"'")

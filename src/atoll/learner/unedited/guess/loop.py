@@ -1,4 +1,9 @@
-"""Guesses the job of an unedited loop, at its first step."""
+"""Guesses the `Job` of an unedited loop: its data, its gradient accumulation and its length.
+
+`any_loop.py` calls this during the loop's first optimizer step. The data comes from the loader that
+the loop has just read, and the length from the script's source (`script_loop.py`). The user's
+`[job]` settings override the guesses.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +30,21 @@ LONGEST_NAME = 100
 
 @dataclass(frozen=True, slots=True)
 class GuessedLoop:
-    """A loop's job, and what it was read from."""
+    """A loop's guessed job, with the loader and the source code that the guesses are based on."""
 
     job: Job
     loader: DataLoader[Any] | None
     script: ScriptLoop | None
     as_settings: str
-    """The guesses, as the settings that would correct them."""
+    """The guesses for the user to read, written as the `[job]` settings that would override
+    them.
+    """
 
 
 def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
-    """Raises LookupError if the corrections name a loader that the loop doesn't read."""
+    """Guess the job of the loop that the calling thread is in. Raises LookupError if
+    `corrections.rows` matches no loader that the loop reads.
+    """
     check_names()
     script, watched = read_loop(), training_sampler(corrections.rows)
     if watched is None:
@@ -63,8 +72,10 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
 
 
 def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
-    """Those of the loader that the loop reads; None if it reads none, or several. `num_samples`
-    names one by the size of its data.
+    """The sampler of the loop's training loader; None if the loop reads no loader, or several at
+    once.
+
+    With `num_samples`, choose the loader whose dataset has that size, or raise LookupError.
     """
     used = samplers_read()
     if num_samples:
@@ -72,18 +83,20 @@ def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
         if num_samples not in sizes:
             found = " and ".join(map(str, sizes)) or "no"
             raise LookupError(
-                f"[job] rows is {num_samples}, but the loop's loaders have {found} rows"
+                f"[job] rows is {num_samples}, but the loop's loaders have {found} samples"
             )
         return sizes[num_samples]
     return used[-1] if used and all(watched.is_exhausted for watched in used[:-1]) else None
 
 
 def _accumulation() -> int:
+    """The gradient accumulation that accelerate is set to; 1 without accelerate."""
     state = sys.modules.get("accelerate.state")
     return int(state.GradientState().num_steps) if state else 1
 
 
 def _min_slice_for(models: Sequence[nn.Module]) -> int:
+    """The fewest samples that a site's slice of a batch may have for these models."""
     parts = (part for model in models for part in model.modules())
     has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in parts)
     return MIN_SLICE_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS

@@ -1,8 +1,9 @@
-"""Finds the model that an unedited loop trains, among all modules in the process.
+"""Finds the model that an unedited loop trains, among all `nn.Module` objects in the process.
 
-It is the outermost module that has all of an optimizer's parameters and isn't a wrapper, because
-the export has to load into it by name. With LoRA, the smallest such module is often only the list
-of blocks. `[job] model` names another.
+The model is the outermost module that contains all of an optimizer's parameters and isn't a wrapper
+such as DDP. The choice matters because the exported weights have to load into the user's model by
+name. The innermost such module wouldn't do: with LoRA, it is often only the list of blocks. The
+setting `[job] model` overrides the guess.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ WRAPPERS = (
     "TrainingTask",  # timm's
     "_FabricModule",
 )
-"""Modules that only say how the model inside them runs."""
+"""The class names of modules that only change how the model inside them runs."""
 LISTS = (nn.ModuleList, nn.ModuleDict)
 
 
 def models_of(optimizers: Sequence[Optimizer], class_name: str) -> list[nn.Module]:
-    """The models that these optimizers train. Raises LookupError, with the reason."""
+    """The models that these optimizers train. If `class_name` isn't empty, the model must have that
+    class. Raises LookupError if there is no such model.
+    """
     modules = [module for module in all_of(nn.Module) if "_modules" in vars(module)]
     trained = set[int]().union(*map(trained_by, optimizers))
     if class_name:
@@ -61,7 +64,9 @@ def trained_by(optimizer: Optimizer) -> set[int]:
 
 
 def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.Module | None:
-    """The model with one optimizer's `own` parameters. `trained` has those of all optimizers."""
+    """The model that contains the parameter ids `own`, or None. `trained` has the parameter ids of
+    all optimizers.
+    """
     owners = [module for module in modules if own <= _ids_in(module)]
     owners.sort(key=lambda module: len(list(module.modules())))
     pretrained = [module for module in owners if hasattr(type(module), "save_pretrained")]

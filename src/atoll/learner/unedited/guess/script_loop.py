@@ -1,13 +1,16 @@
-"""Reads a script's training loop from its source, at an optimizer's step.
+"""Finds a script's training loop in its source code, starting from the stack at an optimizer step.
+
+This answers two questions about a script that doesn't call Atoll: how many steps will the loop take
+(`loop.py`), and has the loop ended (`../last_lines.py`)?
 
     for epoch in range(1, args.epochs + 1):     14 epochs
         train(model, loader)                    └ for batch in loader: 938 steps each
-        test(model)                             in epoch 14, the training is behind us here
+        test(model)                             in epoch 14, training has ended here
     torch.save(model.state_dict(), "net.pt")    and here
 
-The loop's length is the product of the lengths of all loops around the step. That is too long if
-the loop breaks off, so it only serves to show the run's progress. Any loop that can't be measured
-makes it unknown.
+The number of steps is the product of the lengths of all loops around the step. It is unknown if any
+of these lengths is, and too high if a loop exits early. So it is only an estimate, for showing the
+run's progress.
 """
 
 from __future__ import annotations
@@ -36,12 +39,12 @@ LOOPS = (
     ast.GeneratorExp,
 )
 NOT_THE_SCRIPT = ("atoll", "torch", "fire", "hydra", "runpy")
-"""Packages whose own loops go over hooks or arguments."""
+"""Packages whose stack frames are ignored, because their loops go over hooks or arguments."""
 SAME_LENGTH = ("enumerate", "tqdm", "track")
 """Functions that yield as many items as their first argument has."""
 RANGES = ("range", "trange")
 SAFE_FUNCTIONS: dict[str, Callable[[Any], int]] = {"int": int, "len": len}
-"""The only calls that we repeat in order to learn a length."""
+"""The only functions that are called again to evaluate a loop's length."""
 OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
@@ -50,39 +53,39 @@ OPERATORS: dict[type, Callable[[Any, Any], Any]] = {
 }
 
 EVALUATION_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
-"""What working out an expression may raise."""
+"""What `_value_of` may raise."""
 
 _Location = tuple[FrameType, int]
-"""A function's frame, and the number of the line at which it is."""
+"""A function's stack frame, and the number of the line that it is executing."""
 
 
 class _Line(NamedTuple):
-    """What the source says about the line at which a function is."""
+    """What the source code says about the line that a function is executing."""
 
     loops: tuple[ast.stmt | ast.expr, ...]
-    """The loops around it, outermost first."""
+    """The function's loops around the line, outermost first."""
     calls: tuple[ast.Call, ...]
-    """All that the function makes."""
+    """All calls anywhere in the function."""
 
 
 @dataclass(frozen=True)
 class ScriptLoop:
-    """The loops around an optimizer's step. See `read_loop`."""
+    """The nested loops around an optimizer step, as `read_loop` has found them."""
 
     loops: frozenset[ast.AST]
     training_functions: frozenset[str]
-    """The names of the functions that lead to the step."""
+    """The names of the functions that were on the stack at the step."""
     num_steps: int | None
     lines: Mapping[CodeType, int]
-    """Where each of those functions was."""
+    """The line that each of these functions was executing."""
 
     @property
     def has_ended(self) -> bool:
-        """Whether the calling thread has left the loop, and no further training is in sight."""
+        """Whether the calling thread is past the loop's last step, with no training call ahead."""
         return self._has_ended_at(walk_stack(inspect.currentframe()))
 
     def had_ended_at(self, error: BaseException) -> bool:
-        """The same for the moment at which an error was raised."""
+        """Whether the loop had ended at the place where `error` was raised."""
         return self._has_ended_at(walk_tb(error.__traceback__))
 
     def _has_ended_at(self, locations: Iterable[_Location]) -> bool:
@@ -139,7 +142,7 @@ def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
     """The loops and calls in a file, outer ones first. Loops are compared by identity."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
-    except SyntaxError:  # it is being edited
+    except SyntaxError:  # the file has been edited since it was loaded
         return []
     return [node for node in ast.walk(tree) if isinstance(node, (*LOOPS, ast.Call))]
 
@@ -160,7 +163,7 @@ def _line_at(code: CodeType, number: int) -> _Line | None:
 
 
 def _is_in_last_iteration(loop: ast.AST, frame: FrameType) -> bool:
-    """We only know that of a `range` with a step of 1."""
+    """Whether a loop is known to be in its last iteration. This needs a `range` with step 1."""
     values = _collection_of(loop, frame)
     match loop:
         case ast.For(ast.Name(name)) if isinstance(values, range) and values.step == 1:
@@ -170,7 +173,9 @@ def _is_in_last_iteration(loop: ast.AST, frame: FrameType) -> bool:
 
 
 def _may_train(call: ast.Call, frame: FrameType) -> bool:
-    """`model.train()` and `scheduler.step()` only have the names of functions that do."""
+    """Whether a call with the name of a training function may really train. `model.train()` and
+    `scheduler.step()` don't.
+    """
     if not isinstance(call.func, ast.Attribute):
         return True
     try:
@@ -189,7 +194,7 @@ def _name_of(call: ast.Call) -> str:
 
 
 def _collection_of(loop: ast.AST, frame: FrameType) -> object:
-    """What a loop goes through. None if that can't be found out without side effects."""
+    """What a loop iterates over. None if that can't be evaluated without side effects."""
     if not isinstance(loop, ast.For):
         return None
     if _names_in(loop.target) & _names_in(loop.iter):
@@ -213,7 +218,7 @@ def _names_in(node: ast.AST) -> set[str]:
 
 
 def _value_of(expression: ast.expr, frame: FrameType) -> Any:
-    """Work out a simple expression, such as `args.epochs + 1`. Raises ValueError for any other."""
+    """Evaluate a simple expression, such as `args.epochs + 1`. Raises ValueError for any other."""
     match expression:
         case ast.Constant(value):
             return value

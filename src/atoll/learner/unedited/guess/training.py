@@ -1,7 +1,8 @@
-"""Guesses whether a training learns by reinforcement, from what it does.
+"""Guesses whether a training is reinforcement learning, for which Atoll leaves the batch size and
+the learning rate unchanged.
 
-An import is no evidence: supervised scripts evaluate in simulators. Neither is a temperature alone,
-which distillation and contrastive losses have too.
+Imported packages don't count as evidence, because supervised scripts also evaluate in simulators. A
+temperature alone doesn't count either, because distillation and contrastive losses have one too.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from atoll.core.settings import Training
 REWARDS = ("reward_funcs", "reward_model", "judge", "num_generations")
 """Attributes of TRL's trainers that score the model's own samples, and of their configs."""
 SAMPLE_LENGTHS = ("max_completion_length", "max_new_tokens")
-"""Beside a temperature, these show that the model is trained on samples of its own."""
+"""Together with a temperature, these arguments show that the model trains on its own output."""
 ALGORITHMS = {"a2c", "ddpg", "dqn", "grpo", "ppo", "reinforce", "rloo", "sac", "td3"}
 
 
 def guess_training(trainer: object = None) -> Training:
-    """`reinforcement` if this trainer has rewards, or samples from its model. Without a trainer: if
-    the code that has led to this call is named after such an algorithm, as `ppo_atari.py` is.
+    """Returns "reinforcement" if the trainer has rewards or samples from its model, and otherwise
+    "supervised".
+
+    Without a trainer, the result is "reinforcement" if a calling file is named after an RL
+    algorithm, as `ppo_atari.py` is.
     """
     if trainer is None:
         files = (frame.f_code.co_filename for frame, _ in walk_stack(inspect.currentframe()))
