@@ -172,6 +172,7 @@ def test_only_checked_training_counts_as_a_fine_tune(monkeypatch: pytest.MonkeyP
     assert kind_of_training("trained", [adam, adam], None) == UNCHECKED
     assert kind_of_training("new", [adam], None) == NEW_MODEL
     assert kind_of_training("trained", [adam], Plan.of(Job(training="reinforcement"))) == REWARDS
+    assert kind_of_training("trained", [adam], None, is_reinforcement=True) == REWARDS
     monkeypatch.setitem(sys.modules, "gymnasium", ModuleType("gymnasium"))
     assert kind_of_training("unknown", [adam], None) == FINE_TUNE, "an import is no evidence"
     assert kind_of_training("trained", [], Plan.of(Job(optimizer="adam"))) == FINE_TUNE

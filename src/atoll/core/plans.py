@@ -20,7 +20,8 @@ class Remarks:
     advice: str = ""
     """Which marks its command should have (`marks.py`)."""
     rate_ceiling: float = 0.0
-    """The highest learning rate to which the run's factor may lift this one; 0: no limit."""
+    """A copy of the site's learning-rate ceiling (`learner/scaled_steps.py`), so that the summary
+    can show the peak learning rate; 0 if there is no ceiling."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,6 @@ from atoll.core import problems
 from atoll.core.advice import explain
 from atoll.core.events import JoinAsked
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.job import Assignment
 from atoll.core.plans import Plan
 from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
@@ -85,6 +84,7 @@ from atoll.tensors.start import is_norm, start_of, varied_among
 
 LONGEST_PROCESS = 200
 """The protocol's limit on the length of a process name, in characters."""
+JOINED = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
 OTHER_WEIGHTS = (
     "%s: this model's pretrained weights were replaced, because the run began with different ones. "
     "To fine-tune this model, load it at every site, and start a new run"
@@ -142,72 +142,60 @@ def join_with(
     name: str,
     options: SiteOptions,
 ) -> LearnerRuntime:
-    """`join` for a site that may have a plan."""
+    """Do the work of `join`. `plan` is the site's job with its assignment, or None if the site has
+    stated no job.
+    """
     _show_log()
     site.tell("joining")
     invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
     options = with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
-    ranks = Ranks(options.join_s) if count_processes() > 1 else Alone()
+    ranks = _connect_ranks(options)
+
+    # Check this site's own setup, before anything is sent.
     local = ranks.agreed(local.inside_deepspeed)
-    name = ranks.agreed(lambda: _check_setup(local, name, ranks.size))
-    names = set(ranks.exchange(name))
-    if len(names) > 1:
-        said = ", ".join(sorted(names))
-        raise JoinError(f"all of a site's processes must use the same name, but got {said}")
+    name = _check_setup_and_name(ranks, local, name)
     if ranks.size > 1:
         reshard(local.model)
+
+    # Get the run's settings, and check that the model matches the run's.
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
     run = _agree_on_run(ranks, local, endpoint, until_s)
-    claims = {(run.run_id, name), *addresses_of(local.merged().values())}
-    claims.discard(0)  # the address of every empty shard
+
+    # Build the learner.
+    claims = _claims_of(run, name, local)
     _close_earlier_learners(claims)
-    ceiling = inf if run.terms.is_factor_fixed else rate_ceiling(run.layout)
     if plan is not None:
-        plan = with_optimizers(plan, local.optimizers, ceiling)
-        if local.engine is not None and plan.assignment.accumulation < plan.job.accumulation:
-            ranks.agreed(lambda: set_accumulation(local.engine, plan.assignment.accumulation))
+        plan = with_optimizers(plan, local.optimizers, run.rate_ceiling)
+        _set_deepspeed_accumulation(ranks, local, plan)
     processes = _make_processes(ranks, local, run, name, options, plan)
-    access = processes.operations.model
-    # With `params`, or with ZeRO, what is merged aren't the model's own parameters.
-    described = local.model if local.params is None and not local.engine else None
-    # ZeRO's optimizer has flat copies of many tensors, which the checks can't compare with those.
-    checked = () if local.engine else local.optimizers
-    spots = ranks.agreed(lambda: SpotChecks(name, access, described, checked, local.frozen()))
-    access.installing = spots.installing
-    data_group = _data_group(ranks, options.same_data)
-    who = Membership(name, run.name, run.terms, options.leave_s, data_group, plan)
-    scaled = [
-        ScaledSteps(inner, lambda: processes.channel.progress.scaling, ceiling)
-        for inner in local.optimizers
-    ]
+    spots = _make_spot_checks(ranks, local, name, processes)
+    who = _membership(ranks, run, name, options, plan)
+    scaled = _scaled_steps(local, run, processes.channel)
     hooks = _hook_optimizers(local.optimizers, processes, spots, scaled)
     learner = LearnerRuntime(processes, who, local.optimizers, spots, hooks)
     _joined[learner] = claims
+
+    # Enter the run. This replaces the model's weights with the run's.
+    access = processes.operations.model
     own_norms = _trained_norms(access.layout, access.tensors)
     _enter(learner, processes.channel, run, options.join_s)
     site.tell("joined")
-    if learner.why_over:  # the run had already ended
-        if site.MUST_TRAIN in os.environ:  # or the script would save over its earlier results
-            learner.close()
-            site.refuse(NOT_LONGER)
-        set_current(learner)
-        return learner
-    try:
-        is_under_way = _has_merged(ranks, processes.driver) or run.terms.done_before > 0
-        keeps_state = any(ranks.exchange(has_state(local.optimizers)))
-        how = _start_optimizers(scaled, keeps_state, is_under_way)
-        _seed_the_process(who, learner.incarnation)
-        if run.endpoint is not None:
-            text = "%s joined run %r at %s; %s; Python, NumPy and torch were reseeded"
-            log.info(text, name, run.name, run.endpoint, how)
-            if not is_under_way and _were_replaced(own_norms, access.tensors):
-                log.warning(OTHER_WEIGHTS, name)
-        learner.notice.listen(options.leave_on)
-    except BaseException:
-        learner.close(0.0, "it couldn't join", is_done=False)
-        raise
+
+    # Get ready for the first step, unless the run has already ended.
+    if learner.why_over:
+        _refuse_if_meant_to_train(learner)
+    else:
+        with _closing_on_error(learner):
+            is_under_way = _has_merged(ranks, processes.driver) or run.terms.done_before > 0
+            how = _start_optimizers(ranks, local, scaled, is_under_way)
+            _seed_the_process(who, learner.incarnation)
+            if run.endpoint is not None:
+                log.info(JOINED, name, run.name, run.endpoint, how)
+                if not is_under_way and _were_replaced(own_norms, access.tensors):
+                    log.warning(OTHER_WEIGHTS, name)
+            learner.notice.listen(options.leave_on)
     set_current(learner)
     return learner
 
@@ -217,7 +205,7 @@ def terms_of(invite: str | Path | Invite, name: str, options: SiteOptions) -> Ru
     """The run's settings. All of a site's processes call this together. Raises JoinError."""
     _show_log()
     invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
-    ranks = Ranks(options.join_s) if count_processes() > 1 else Alone()
+    ranks = _connect_ranks(options)
 
     def ask() -> object:
         if not ranks.is_first:
@@ -235,6 +223,49 @@ def invite_or_default(invite: str | Path | Invite) -> str | Path | Invite:
     if not invite:
         raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
     return invite
+
+
+def _connect_ranks(options: SiteOptions) -> Ranks | Alone:
+    """Set up the communication between this site's processes."""
+    return Ranks(options.join_s) if count_processes() > 1 else Alone()
+
+
+def _set_deepspeed_accumulation(ranks: Ranks | Alone, local: LocalModel, plan: Plan) -> None:
+    """Give a DeepSpeed engine the assigned accumulation, if that is smaller than the job's."""
+    if local.engine is not None and plan.assignment.accumulation < plan.job.accumulation:
+        ranks.agreed(lambda: set_accumulation(local.engine, plan.assignment.accumulation))
+
+
+def _make_spot_checks(
+    ranks: Ranks | Alone, local: LocalModel, name: str, processes: OneProcess | Together
+) -> SpotChecks:
+    """Set up the checks that the loop trains the same tensors that Atoll merges."""
+    access = processes.operations.model
+    # With `params`, or with ZeRO, the merged tensors aren't the model's own parameters.
+    model = local.model if local.params is None and not local.engine else None
+    # ZeRO's optimizer holds flat copies of many tensors, which can't be matched to the merged ones.
+    optimizers = () if local.engine else local.optimizers
+    spots = ranks.agreed(lambda: SpotChecks(name, access, model, optimizers, local.frozen()))
+    access.installing = spots.installing
+    return spots
+
+
+def _membership(
+    ranks: Ranks | Alone, run: _Run, name: str, options: SiteOptions, plan: Plan | None
+) -> Membership:
+    """Collect the facts about this learner that stay fixed while it is in the run."""
+    data_group = _data_group(ranks, options.same_data)
+    has_ceiling = plan is not None and plan.job.optimizer == "adam"
+    ceiling = run.rate_ceiling if has_ceiling else inf
+    return Membership(name, run.name, run.terms, options.leave_s, data_group, plan, ceiling)
+
+
+def _scaled_steps(local: LocalModel, run: _Run, channel: Channel) -> list[ScaledSteps]:
+    """For each optimizer, the object that scales its learning rate as the syncer asks."""
+    return [
+        ScaledSteps(optimizer, lambda: channel.progress.scaling, run.rate_ceiling)
+        for optimizer in local.optimizers
+    ]
 
 
 def _hook_optimizers(
@@ -276,17 +307,38 @@ def _enter(learner: LearnerRuntime, channel: Channel, run: _Run, limit_s: float)
     raise error from None
 
 
+def _refuse_if_meant_to_train(learner: LearnerRuntime) -> None:
+    """Exit if the launcher expected this site to train, although the run has ended. Otherwise the
+    script would go on, and save over its earlier results.
+    """
+    if site.MUST_TRAIN in os.environ:
+        learner.close()
+        site.refuse(NOT_LONGER)
+
+
+@contextmanager
+def _closing_on_error(learner: LearnerRuntime) -> Iterator[None]:
+    """Leave the run immediately if the block raises."""
+    try:
+        yield
+    except BaseException:
+        learner.close(0.0, "it couldn't join", is_done=False)
+        raise
+
+
 def _has_merged(ranks: Ranks | Alone, driver: LearnerDriver | None) -> bool:
     """Whether anything was merged before this learner joined. Only the first process knows."""
     newest = [] if driver is None else list(driver.newest.values())
     return bool(ranks.exchange(any(held.version > 0 for held in newest))[0])
 
 
-def _start_optimizers(scaled: Sequence[ScaledSteps], keeps_state: bool, is_under_way: bool) -> str:
+def _start_optimizers(
+    ranks: Ranks | Alone, local: LocalModel, scaled: Sequence[ScaledSteps], is_under_way: bool
+) -> str:
     """Warm up optimizers that have lost their state, and return a sentence for the log. Atoll
     doesn't save that state, but a trainer's own checkpoint may (docs/decisions/islands.md).
     """
-    if keeps_state:
+    if any(ranks.exchange(has_state(local.optimizers))):
         return "the optimizer keeps its current state"
     if not is_under_way:
         return "the optimizer starts fresh, because the run is new"
@@ -376,6 +428,16 @@ def unwrapped(
     return found
 
 
+def _check_setup_and_name(ranks: Ranks | Alone, local: LocalModel, given_name: str) -> str:
+    """Run `_check_setup` in every process. Returns the site's name, which they must agree on."""
+    name = ranks.agreed(lambda: _check_setup(local, given_name, ranks.size))
+    names = set(ranks.exchange(name))
+    if len(names) > 1:
+        said = ", ".join(sorted(names))
+        raise JoinError(f"all of a site's processes must use the same name, but got {said}")
+    return name
+
+
 def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
     """Before connecting, raise JoinError for a setup that can't work. Returns the name to use."""
     merged = local.merged()
@@ -437,6 +499,8 @@ class _Run:
     terms: RunTerms
     layout: Layout
     files: ModelFiles
+    rate_ceiling: float
+    """The highest learning rate to which the run's factor may raise Adam's (`scaled_steps.py`)."""
 
 
 def _agree_on_run(
@@ -489,7 +553,8 @@ def _agree_on_run(
     layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
     frozen, files = ranks.agreed(send_layout)
     layout = replace(layout, frozen_digests=ranks.exchange(frozen)[0])
-    return _Run(name, run_id, endpoint, terms, layout, files)
+    ceiling = inf if terms.is_factor_fixed else rate_ceiling(layout)
+    return _Run(name, run_id, endpoint, terms, layout, files, ceiling)
 
 
 def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
@@ -593,9 +658,8 @@ def _make_processes(
     driver = None
     if run.endpoint is not None:
         process = _process_name(operations.model.device, ranks.size)
-        is_rl = plan is None and run.terms.job.training == "reinforcement"
-        known = Plan(assignment=Assignment(scales_rate=False)) if is_rl else plan
-        training = kind_of_training(start, local.optimizers, known)
+        is_reinforcement = run.terms.job.training == "reinforcement"
+        training = kind_of_training(start, local.optimizers, plan, is_reinforcement)
         driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
         driver.newest.update(saved)
         # Under `atoll up`, a site may only be late. Whoever starts one by hand wants to go on.
@@ -604,6 +668,13 @@ def _make_processes(
         assert driver is not None, "the first process talks to the syncer"
         return OneProcess(operations, driver)
     return Together(ranks, operations, channel, driver)
+
+
+def _claims_of(run: _Run, name: str, local: LocalModel) -> set[object]:
+    """What this learner can't share with another in this process: its name and its parameters."""
+    claims: set[object] = {(run.run_id, name), *addresses_of(local.merged().values())}
+    claims.discard(0)  # the address of every empty shard
+    return claims
 
 
 def _close_earlier_learners(claims: set[object]) -> None:

@@ -127,7 +127,10 @@ class Membership:
     leave_s: float
     data_group: DataGroup
     """Which part of the learner's data this process trains on."""
-    plan: Plan | None = None
+    plan: Plan | None
+    """The site's job with its assignment; None if the site has stated no job."""
+    rate_ceiling: float
+    """The highest learning rate to which `scaled` may raise the loop's; infinite if unlimited."""
 
     def seed(self, use: str) -> int:
         """A seed that depends only on the run and on `use`."""
@@ -521,8 +524,7 @@ class LearnerRuntime:
         `Job.optimizer`.
         """
         factor, power, limit, _ = self._channel.progress.scaling
-        ceiling = (self._who.plan or Plan()).remarks.rate_ceiling or math.inf
-        return scaled_rate(min(rate, limit), factor, ceiling), beta1**power
+        return scaled_rate(min(rate, limit), factor, self._who.rate_ceiling), beta1**power
 
     @property
     def terms(self) -> RunTerms:

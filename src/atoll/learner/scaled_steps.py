@@ -56,13 +56,20 @@ ADAPTER_TIMES = 10
 """An adapter takes about this many times the rate of the matrix that it stands for."""
 
 
-def kind_of_training(start: Start, optimizers: Sequence[Optimizer], plan: Plan | None) -> str:
-    """What to tell the syncer, which chooses the merge rule, and what to scale."""
+def kind_of_training(
+    start: Start, optimizers: Sequence[Optimizer], plan: Plan | None, is_reinforcement: bool = False
+) -> str:
+    """Classify this training for the syncer, which then chooses the merge rule and what to scale.
+
+    `is_reinforcement` is what the run's settings say. It only matters for a site without a plan,
+    because a plan's assignment already accounts for the settings.
+    """
     names = list(map(_name_of, optimizers))
     if start == "new":
         has_muon = any("Muon" in name for name in names)  # it leaves some tensors to others
         return NEW_GAME if len(names) > 1 and not has_muon else NEW_MODEL
-    if plan and not plan.assignment.scales_rate:
+    scales_rate = plan.assignment.scales_rate if plan else not is_reinforcement
+    if not scales_rate:
         return REWARDS
     if plan and not optimizers and plan.job.optimizer != "unknown":  # the loop scales it itself
         return FINE_TUNE
