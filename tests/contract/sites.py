@@ -45,7 +45,7 @@ from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.state import NodeState
 from atoll.launcher.node.watchdog import Watchdog, why_not_start
 from atoll.learner.adapter.inputs import Inputs
-from atoll.learner.data import RESERVE_STEPS, SharedRows
+from atoll.learner.data import RESERVE_STEPS, SharedSamples
 from atoll.learner.dataloader.dealing import WHOLE_STEPS
 from atoll.learner.dataloader.streams import MARGIN_STEPS, StreamSeat
 from atoll.learner.driver import Channel
@@ -93,7 +93,9 @@ class Loader:
         has_own_data = case.data in ("own", "non-iid")
         self._epochs = Epochs(job, assignment, heard, case.has_steps_option or has_own_data, 0.0)
         if assignment.reading == "leased" and run.lease_items:
-            self.rows = SharedRows(self._channel, EpochOrder(length, 0), EpochOrder(length, life))
+            self.rows = SharedSamples(
+                self._channel, EpochOrder(length, 0), EpochOrder(length, life)
+            )
             num_batches = 1 + machine.num_prefetched + RESERVE_STEPS * assignment.accumulation
             self.rows.reserve(size * num_batches)
         self._hand = Hand(

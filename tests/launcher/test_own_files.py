@@ -16,7 +16,7 @@ from atoll.learner.unedited import hooks
 def shared_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(site.CLAIMS, str(tmp_path))
-    monkeypatch.setattr(own_files, "_shared", [])
+    monkeypatch.setattr(own_files, "_warned_about", [])
     monkeypatch.setattr(own_files, "_remarks", [])
 
 

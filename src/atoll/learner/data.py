@@ -1,7 +1,7 @@
 """Hands a training loop its part of the data that the sites share.
 
 A trainer's loader, `learner.batches` and `learner.streams` all take their indices from one
-`SharedRows`, which reads this site's leases (`core/workload/leases.py`). Rows count as read once
+`SharedSamples`, which reads this site's leases (`core/workload/leases.py`). Rows count as read once
 they are drawn, so a crash may skip the few that a DataLoader had prefetched.
 
 The loop waits only for its first leases, up to a deadline. After that, if it has none, it repeats
@@ -30,7 +30,15 @@ FIRST_LEASE_S = 10.0
 """How long to wait for the first leases."""
 RESERVE_STEPS = 4
 """With several processes, a lease takes about this many steps to arrive."""
-_ORDER = ("batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "in_order", "generator")
+_ORDER_OPTIONS = (
+    "batch_size",
+    "shuffle",
+    "sampler",
+    "batch_sampler",
+    "drop_last",
+    "in_order",
+    "generator",
+)
 """DataLoader options that decide the order of the items. The loop can't set them."""
 _KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
 """Options that are copied from the loop's own DataLoader."""
@@ -51,7 +59,7 @@ class DataGroup:
     """In each group, only one process counts the tokens."""
 
 
-class SharedRows:
+class SharedSamples:
     """Draws indices: from leases in the run's order, or else in this site's own order."""
 
     def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
@@ -65,7 +73,7 @@ class SharedRows:
         """How many leases it wants in reserve; 0 if the run has none for this data."""
 
     @property
-    def num_rows(self) -> int:
+    def num_samples(self) -> int:
         """The size of the data set."""
         return self._run_order.size
 
@@ -74,9 +82,9 @@ class SharedRows:
         """How many rows it has drawn in its own order, for lack of leases."""
         return self._num_own if self.num_ahead else 0
 
-    def reserve(self, num_rows: int) -> None:
+    def reserve(self, num_samples: int) -> None:
         """From now on, ask for leases with at least so many rows."""
-        num_leases = ceil_div(num_rows, self._channel.progress.lease_items)
+        num_leases = ceil_div(num_samples, self._channel.progress.lease_items)
         self.num_ahead = min(MOST_AHEAD, 1 + num_leases)
 
     def has_reserve(self) -> bool:
@@ -86,22 +94,24 @@ class SharedRows:
     def take(self, batch_size: int, group: DataGroup) -> list[int]:
         """The indices of a group's next batch."""
         self.is_used = True
-        num_rows, run = batch_size * group.num_groups, self._channel.progress
-        leased = self.reader.draw(run.leases, num_rows) if self.num_ahead else []
-        places = [(self._run_order, place) for place in leased]
-        num_own = num_rows - len(places)
-        places += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
+        num_samples, run = batch_size * group.num_groups, self._channel.progress
+        leased = self.reader.draw(run.leases, num_samples) if self.num_ahead else []
+        positions = [(self._run_order, position) for position in leased]
+        num_own = num_samples - len(positions)
+        positions += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
         self._num_own += num_own
         self._note_repeating(num_own > 0)
-        return [order.at(place) for order, place in places[group.group :: group.num_groups]]
+        return [
+            order.at(position) for order, position in positions[group.group :: group.num_groups]
+        ]
 
-    def take_lease(self, batch_rows: int) -> range:
-        """The places of the next lease. If it is empty, the caller repeats a batch of this size."""
+    def take_lease(self, batch_samples: int) -> range:
+        """The positions of the next lease."""
         self.is_used = True
-        places = self.reader.draw_lease(self._channel.progress.leases)
-        self._num_own += 0 if places else batch_rows
-        self._note_repeating(not places)
-        return places
+        positions = self.reader.draw_lease(self._channel.progress.leases)
+        self._num_own += 0 if positions else batch_samples
+        self._note_repeating(not positions)
+        return positions
 
     def _note_repeating(self, is_repeating: bool) -> None:
         if not self.num_ahead or self._channel.progress.must_stop:  # then none are granted
@@ -118,10 +128,10 @@ class SharedRows:
         self._is_repeating = is_repeating
 
 
-def reserve_for(loader: DataLoader[Any], batch_rows: int, batches_per_step: int = 1) -> int:
+def reserve_for(loader: DataLoader[Any], batch_samples: int, batches_per_step: int = 1) -> int:
     """How many leased rows a loader needs at hand, so that it never runs out."""
     num_prefetched = 1 + loader.num_workers * (loader.prefetch_factor or 0)
-    return batch_rows * (num_prefetched + RESERVE_STEPS * batches_per_step)
+    return batch_samples * (num_prefetched + RESERVE_STEPS * batches_per_step)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +173,7 @@ def loader_options(
     `seed` seeds the workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
-    for key in _ORDER:
+    for key in _ORDER_OPTIONS:
         if key in chosen:
             raise DataError(
                 f"you can't set {key} here, because the run decides the order of the items"
@@ -179,11 +189,11 @@ def loader_options(
     if isinstance(data, IterableDataset) or not is_map_style:
         raise DataError(
             f"{type(data).__name__} has no length or can't be indexed, so it can't be shared: use "
-            "a map-style data set, or learner.streams for streams"
+            "a map-style dataset, or learner.streams for streams"
         )
     if batch_size < 1:
         raise DataError(f"batch_size = {batch_size}: it has to be 1 or more")
     if len(data) < 1:
-        raise DataError("the data set is empty")
+        raise DataError("the dataset is empty")
     # Without its own generator, a DataLoader uses torch's global RNG.
     return data, batch_size, chosen | {"generator": torch.Generator().manual_seed(seed)}

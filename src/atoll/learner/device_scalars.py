@@ -36,8 +36,8 @@ class DeviceScalars:
         taken: dict[str, Scalar] = {}
         for name, value in group.items():
             if isinstance(value, Tensor) and has_streams(value.device):
-                held = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
-                taken[name] = held.copy_(value.detach().reshape(()), non_blocking=True)
+                pinned = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
+                taken[name] = pinned.copy_(value.detach().reshape(()), non_blocking=True)
                 stream = training_stream(value.device)
                 if ready is not None:  # an earlier value may be on another GPU
                     stream.wait_event(ready)

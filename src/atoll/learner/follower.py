@@ -46,7 +46,7 @@ class Follower(AbstractContextManager["Follower"]):
 
     def __init__(self, transport: Transport, layout: Layout):
         self.layout = layout
-        self._transport, self._own = transport, transport.connect()
+        self._transport, self._connection = transport, transport.connect()
         self._held: dict[int, Published] = {}
 
     def poll(self, timeout_s: float = 60.0) -> tuple[int, ...]:
@@ -54,14 +54,14 @@ class Follower(AbstractContextManager["Follower"]):
 
         Raises LinkBrokenError or RefusedError on a permanent error or a timeout.
         """
-        _retried(self._fetch, timeout_s)
+        _with_retries(self._fetch, timeout_s)
         return self.versions
 
     def _fetch(self) -> None:
         self._check_run()
         for fragment in range(self.layout.num_fragments):
             at_least = 0 if fragment else NEWEST  # reading a log to its end once is enough
-            download = partial(self._transport.download, self._own, self.layout, fragment)
+            download = partial(self._transport.download, self._connection, self.layout, fragment)
             try:
                 self._held[fragment] = download(self._held.get(fragment), at_least)
             except BadCopyError:
@@ -81,7 +81,9 @@ class Follower(AbstractContextManager["Follower"]):
 
     def chain(self, fragment: int, timeout_s: float) -> Chain:
         """The files of a fragment's newest version."""
-        return _retried(partial(self._transport.chain, self._own, fragment, -1, NEWEST), timeout_s)
+        return _with_retries(
+            partial(self._transport.chain, self._connection, fragment, -1, NEWEST), timeout_s
+        )
 
     def tiles(
         self,
@@ -101,14 +103,14 @@ class Follower(AbstractContextManager["Follower"]):
             reader = transport.reader(connection, self.layout, fragment, number)
             in_bf16 = all(span.piece.name in bf16_names for span in tiles[number].spans)
             latest = partial(reader.latest, chain, tiles[number], transport.is_served, in_bf16)
-            take(tiles[number], _retried(latest, timeout_s))
+            take(tiles[number], _with_retries(latest, timeout_s))
 
-        transport.down.carry(self._own, numbers, read)
+        transport.down.carry(self._connection, numbers, read)
 
     def close(self) -> None:
         """Close the connections."""
         self._transport.stop(CLOSE_S)
-        self._own.close()
+        self._connection.close()
         self._transport.close()
 
     @property
@@ -128,7 +130,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.close()
 
 
-def _retried(work: Callable[[], T], timeout_s: float) -> T:
+def _with_retries(work: Callable[[], T], timeout_s: float) -> T:
     until_s = time.monotonic() + timeout_s
     while True:
         try:

@@ -82,8 +82,8 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> bool:
         scheduler.lr_lambdas = [at(fn) for fn in scheduler.lr_lambdas]
     else:  # a subclass, because an attribute would become part of the scheduler's saved state
         kind = type(scheduler)
-        looks = {"__module__": kind.__module__, "__doc__": kind.__doc__}
-        scheduler.__class__ = type(kind.__name__, (kind,), looks)
+        attributes = {"__module__": kind.__module__, "__doc__": kind.__doc__}
+        scheduler.__class__ = type(kind.__name__, (kind,), attributes)
         wrap(type(scheduler), "step", step)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about a step before the optimizer's

@@ -32,18 +32,18 @@ class LeaveSignal:
         """Whether the signal to leave has arrived."""
         self.name = ""
         """The name of the signal that was received."""
-        self._before: dict[signal.Signals, object] = {}
+        self._old_handlers: dict[signal.Signals, object] = {}
 
     def listen(self, signals: Sequence[signal.Signals]) -> None:
         """Handle these signals."""
         for number in signals:
-            self._before[number] = signal.signal(number, self._on_signal)
+            self._old_handlers[number] = signal.signal(number, self._on_signal)
 
     def forget(self) -> None:
         """Restore the old handlers, if this is the main thread."""
         if threading.current_thread() is not threading.main_thread():
             return
-        before, self._before = self._before, {}
+        before, self._old_handlers = self._old_handlers, {}
         for number, handler in before.items():
             signal.signal(number, handler)  # type: ignore[arg-type]  # what signal() returned
 

@@ -70,42 +70,51 @@ def _library_files(
         files = getattr(module, "model_files", None)
         if isinstance(files, ModelFiles):
             return files  # the built-in model, which has no library
-    inside: Any = next((module for module in modules if _can_save(module)), None)
-    if model is None or inside is None or _num_parameters(inside) < _num_parameters(model):
+    inner: Any = next((module for module in modules if _can_save(module)), None)
+    if model is None or inner is None or _num_parameters(inner) < _num_parameters(model):
         return ModelFiles()
     with tempfile.TemporaryDirectory() as temporary:
-        made = Path(temporary)
+        out = Path(temporary)
         stored: dict[str, Mapping[str, Tensor]] = {}
-        if _is_sentence_model(inside):
-            stored = _save_sentence_layers(inside, made)
-            inside, tokenizer = inside[0].auto_model, getattr(inside[0], "processor", tokenizer)
-        save_configs = _save_diffusers_configs if _is_diffusers_model(inside) else _save_configs
-        stored[""] = save_configs(inside, made)
+        if _is_sentence_model(inner):
+            stored = _save_sentence_layers(inner, out)
+            inner, tokenizer = inner[0].auto_model, getattr(inner[0], "processor", tokenizer)
+        save_configs = _save_diffusers_configs if _is_diffusers_model(inner) else _save_configs
+        stored[""] = save_configs(inner, out)
         if tokenizer is not None:
             with _optional("the tokenizer"):
-                tokenizer.save_pretrained(made)
-        found = [path for path in made.rglob("*") if path.suffix in (".json", ".txt", ".jinja")]
+                tokenizer.save_pretrained(out)
+        found = [path for path in out.rglob("*") if path.suffix in (".json", ".txt", ".jinja")]
         texts = {
-            path.relative_to(made).as_posix(): path.read_text(encoding="utf-8")
+            path.relative_to(out).as_posix(): path.read_text(encoding="utf-8")
             for path in found
-            if path.parent == made or path.parent.name in stored
+            if path.parent == out or path.parent.name in stored
         }
-    texts = _accepted(texts)
+    texts = _acceptable_to_syncer(texts)
+    frozen = {} if "adapter_config.json" in texts else describe(model).frozen
+    names, folders = _saved_names({**frozen, **tensors}, stored)
+    return ModelFiles(texts, names, folders, _hub_name(getattr(inner, "name_or_path", "")))
+
+
+def _saved_names(
+    tensors: Mapping[str, Tensor], stored: Mapping[str, Mapping[str, Tensor]]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Match the run's `tensors` with the library's state dicts, which `stored` has by subfolder.
+
+    Returns the library's name for each tensor that it names differently, and the subfolder of each
+    tensor that it saves in one.
+    """
     places: dict[int, tuple[str, str]] = {}
     for folder, state in stored.items():
         for name, tensor in state.items():
             places.setdefault(place_of(tensor), (folder, name))
-    frozen = {} if "adapter_config.json" in texts else describe(model).frozen
-    placed = {
-        name: places.get(place_of(tensor), ("", name))
-        for name, tensor in {**frozen, **tensors}.items()
-    }
+    placed = {name: places.get(place_of(tensor), ("", name)) for name, tensor in tensors.items()}
     names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
     folders = {name: folder for name, (folder, _) in placed.items() if folder}
-    return ModelFiles(texts, names, folders, _hub_name(getattr(inside, "name_or_path", "")))
+    return names, folders
 
 
-def _accepted(texts: Mapping[str, str]) -> dict[str, str]:
+def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
     """The files that a syncer will take. It would turn away a site that sends any other."""
     accepted: dict[str, str] = {}
     room_bytes = MODEL_FILES_BYTES * 3 // 4  # the rest is for the names of tensors
@@ -120,7 +129,7 @@ def _accepted(texts: Mapping[str, str]) -> dict[str, str]:
     return accepted
 
 
-def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
+def _save_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
     """Save a transformers or PEFT model's settings. Returns the tensors as they would be saved."""
     stored = dict(model.state_dict(keep_vars=True))
     if hasattr(model, "peft_config"):
@@ -128,7 +137,7 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
 
         is_wrapper = hasattr(model, "get_base_model")  # otherwise `add_adapter` was used
         adapter = model.active_adapter if is_wrapper else model.active_adapters()[0]
-        model.peft_config[adapter].save_pretrained(made)
+        model.peft_config[adapter].save_pretrained(out)
         stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
         if is_wrapper:
             model = model.get_base_model()
@@ -136,30 +145,30 @@ def _save_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
             stored = {f"base_model.model.{name}": tensor for name, tensor in stored.items()}
     if _is_a(model, "PreTrainedModel"):  # adapters too: the base config gives the number of labels
         model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
-        model.config.save_pretrained(made)
+        model.config.save_pretrained(out)
         if getattr(model, "generation_config", None) is not None:
             # `save_pretrained` refuses settings that older models have, such as an unused `top_p`.
             with _optional("its settings for generating"):
-                model.generation_config.to_json_file(made / "generation_config.json")
+                model.generation_config.to_json_file(out / "generation_config.json")
     return stored
 
 
-def _save_diffusers_configs(model: Any, made: Path) -> Mapping[str, Tensor]:
+def _save_diffusers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
     """The same for diffusers. A pipeline finds its LoRA under the name of the part that has it."""
     stored = dict(model.state_dict(keep_vars=True))
-    (made / "config.json").write_text(model.to_json_string(), encoding="utf-8")
+    (out / "config.json").write_text(model.to_json_string(), encoding="utf-8")
     if not hasattr(model, "peft_config"):
         return stored
     from peft import get_peft_model_state_dict
 
     adapter = next(iter(model.peft_config))
-    model.peft_config[adapter].save_pretrained(made)
+    model.peft_config[adapter].save_pretrained(out)
     stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
     part = "unet" if "UNet" in type(model).__name__ else "transformer"
     return {f"{part}.{name}": tensor for name, tensor in stored.items()}
 
 
-def _save_sentence_layers(model: Any, made: Path) -> dict[str, Mapping[str, Tensor]]:
+def _save_sentence_layers(model: Any, out: Path) -> dict[str, Mapping[str, Tensor]]:
     """Save the settings of a sentence-transformers model, whose own `save` would also write all
     weights. Returns the tensors of each layer after the transformer, by folder.
     """
@@ -167,17 +176,17 @@ def _save_sentence_layers(model: Any, made: Path) -> dict[str, Mapping[str, Tens
     stored: dict[str, Mapping[str, Tensor]] = {}
     for number, (name, layer) in enumerate(model.named_children()):
         folder = f"{number}_{type(layer).__name__}" if number else ""
-        (made / folder).mkdir(exist_ok=True)
+        (out / folder).mkdir(exist_ok=True)
         if hasattr(layer, "get_config_dict"):
             file = "config.json" if number else "sentence_bert_config.json"
-            (made / folder / file).write_text(json.dumps(layer.get_config_dict()))
+            (out / folder / file).write_text(json.dumps(layer.get_config_dict()))
         layers.append({"idx": number, "name": name, "path": folder, "type": _class_of(layer)})
         stored[folder] = dict(layer.state_dict(keep_vars=True))
-    (made / "modules.json").write_text(json.dumps(layers, indent=2))
+    (out / "modules.json").write_text(json.dumps(layers, indent=2))
     keys = ("prompts", "default_prompt_name", "similarity_fn_name")
     settings = {key: getattr(model, key) for key in keys if hasattr(model, key)}
     settings |= getattr(model, "_get_model_config", dict)()  # newer versions have more
-    (made / "config_sentence_transformers.json").write_text(json.dumps(settings, indent=2))
+    (out / "config_sentence_transformers.json").write_text(json.dumps(settings, indent=2))
     return stored
 
 

@@ -37,26 +37,26 @@ log = logging.getLogger("atoll.learner")
 
 def refuse_unrelated(optimizers: Sequence[Optimizer], merged: Iterable[Tensor]) -> None:
     """Raise if an optimizer trains none of the merged tensors. Warn if it also trains others."""
-    places = addresses_of(merged)
+    addresses = addresses_of(merged)
     for optimizer in optimizers:
-        if places.isdisjoint(addresses_of(parameters_of(optimizer))):
+        if addresses.isdisjoint(addresses_of(parameters_of(optimizer))):
             raise OptimizerError(
                 f"{type(optimizer).__name__} trains none of the model's tensors: it belongs to "
                 "another model, trains fp32 copies, or was made before the model was sharded. Pass "
                 "this model's optimizer, made after fully_shard, or pass the copies as "
                 "params={name: tensor}"
             )
-        own = [
+        unmerged = [
             str(tuple(parameter.shape))
             for parameter in parameters_of(optimizer)
-            if parameter.requires_grad and local_shard(parameter).data_ptr() not in places
+            if parameter.requires_grad and local_shard(parameter).data_ptr() not in addresses
         ]
-        if own:
+        if unmerged:
             log.warning(
                 "%s also trains parameters that aren't part of the model, with shapes %s. They "
                 "won't be merged, unless you make them part of the model",
                 type(optimizer).__name__,
-                ", ".join(own[:NUM_TENSORS]),
+                ", ".join(unmerged[:NUM_TENSORS]),
             )
 
 
@@ -75,9 +75,9 @@ def refuse_fp16(optimizers: Sequence[Optimizer]) -> None:
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             eps = group.get("eps")
-            is_ruinous = isinstance(eps, float) and eps < smallest
+            underflows = isinstance(eps, float) and eps < smallest
             in_fp16 = any(parameter.dtype == torch.float16 for parameter in group["params"])
-            if is_ruinous and in_fp16 and type(optimizer).__module__.startswith("torch.optim."):
+            if underflows and in_fp16 and type(optimizer).__module__.startswith("torch.optim."):
                 raise OptimizerError(
                     f"the parameters are in fp16, so {type(optimizer).__name__} would divide by 0 "
                     f"(eps={eps:g} underflows) and produce NaNs: train in bf16 (model.bfloat16()), "
@@ -139,23 +139,25 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
         parameter for parameter in parameters_of(optimizer) if optimizer.state.get(parameter)
     )
     for parameter in islice(trained, NUM_TENSORS):
-        mine = local_shard(parameter)
-        here = _sample(mine)
+        shard = local_shard(parameter)
+        weights = _sample(shard)
         for key, state in optimizer.state[parameter].items():
             value = local_shard(state) if isinstance(state, Tensor) else state
             # some libraries have their own quantized tensors, which can't be sliced
             if type(value) is Tensor and value.is_floating_point() and value.dim():
-                is_alike = value.shape == mine.shape
+                is_alike = value.shape == shard.shape
                 # if the state is on another device, the optimizer itself waits at every step
-                there = _sample(value).to(here.device) if is_alike else torch.zeros_like(here)
-                pairs.setdefault(key, []).append((here, there))
+                stored = (
+                    _sample(value).to(weights.device) if is_alike else torch.zeros_like(weights)
+                )
+                pairs.setdefault(key, []).append((weights, stored))
     found = {}
     for key, samples in pairs.items():
         if key not in HARMLESS:
             device = samples[0][0].device  # the layers may be on different GPUs
-            here = torch.cat([sample.to(device) for sample, _ in samples])
-            there = torch.cat([sample.to(device) for _, sample in samples])
-            found[key] = (there - here).norm() / here.norm()
+            weights = torch.cat([sample.to(device) for sample, _ in samples])
+            stored = torch.cat([sample.to(device) for _, sample in samples])
+            found[key] = (stored - weights).norm() / weights.norm()
     return found
 
 

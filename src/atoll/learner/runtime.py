@@ -52,7 +52,7 @@ from atoll.core.workload.order import EpochOrder
 from atoll.learner.data import (
     FIRST_LEASE_S,
     DataGroup,
-    SharedRows,
+    SharedSamples,
 )
 from atoll.learner.device_scalars import DeviceScalars, Scalar, one_number
 from atoll.learner.distributed.one_process import OneProcess
@@ -63,19 +63,21 @@ from atoll.learner.leave_signal import LeaveSignal
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.spot_checks import SpotChecks
 
-STEP_TIME_SHARE = 0.2
+STEP_TIME_WEIGHT = 0.2
 """Weight of the latest step in the moving average of the step time."""
 TRAINED_STEPS = 10
 """A site that crashes before this step will probably do so at every start
 (`launcher/node/restarts.py`).
 """
-FIRST_STEPS = 6
+RUNNING_TOTAL_STEPS = 6
 """After this many steps we can tell whether the loop passes a running total as `tokens`."""
-CHANGES_STEPS = 16
+PRINT_CHANGES_EVERY = 16
 """How often to check whether the run has changed this site's rate or slice."""
-VERSION_0_NAP_S = 0.5
+VERSION_0_POLL_S = 0.5
 VERSION_0_OUTAGE_S = 300.0
 """A loop that has ended stops waiting for version 0 if the syncer is away for this long."""
+TOKENS = ""
+"""The key of the token count among a step's metrics. No metric has an empty name."""
 GOODBYE_S = 5.0
 """How long saying goodbye and closing the connections may take."""
 NOT_TRAINED = (
@@ -161,16 +163,16 @@ class LearnerRuntime:
         self._spots = spots
         self._counters = Counters()
         self._scalars = DeviceScalars()
-        self._shown: dict[str, Scalar] = {}
+        self._next_metrics: dict[str, Scalar] = {}
         """Metrics to report with the next step."""
         self._first_tokens: list[int] = []
-        self._rows: SharedRows | None = None
+        self._leased: SharedSamples | None = None
         """None unless the loop reads leases."""
         self._refused_metrics: set[str] = set()
         self._num_forks = forks.num_forks
         self._has_final_model = False
-        self._is_busy = self._has_stopped = self._is_exiting = False
-        self._is_crossing = False
+        self._is_busy = self._is_out_of_data = self._is_exiting = False
+        self._is_in_boundary = False
         """True during a boundary, when a version may be only partly installed."""
         self.name = who.name
         """The learner's name in the run."""
@@ -187,7 +189,7 @@ class LearnerRuntime:
         self.optimizers = optimizers
         """The optimizers that take the steps, without the wrappers of libraries."""
         self._has_trained = False
-        self._told_changes: list[str] = []
+        self._printed_changes: list[str] = []
         self.has_read_assignment = False
         """Whether anybody has asked for `assignment`, without which a loop can't follow it."""
         self.received = Received()
@@ -209,15 +211,15 @@ class LearnerRuntime:
             raise LearnerOverError("this process was forked: call step() in the one that joined")
         self._counters.skipped = 0 if applied else self._counters.skipped + 1
         if applied:
-            self._count(tokens, loss)
+            self._count_step(tokens, loss)
             self._spots.stepped()
-            if self._counters.step % CHANGES_STEPS == 1:
+            if self._counters.step % PRINT_CHANGES_EVERY == 1:
                 self._print_changes()
-        self._is_crossing = True
+        self._is_in_boundary = True
         self._processes.cross(self._report())  # copies and installs fragments: see `OneProcess`
         if self._processes.must_stop:
-            self._send_everything()
-        self._is_crossing = False
+            self._wait_while_out_of_data()
+        self._is_in_boundary = False
         self._await_final_model()
         self._spots.note_weights()
         return self.should_continue()
@@ -227,8 +229,8 @@ class LearnerRuntime:
         who = self._who
         own = SiteChanges(who.plan, self._channel.progress, who.terms.protocol.M, self.received)
         lines = lines_of({self.name: own})
-        new = [f"atoll:   {line}" for line in lines if line not in self._told_changes]
-        self._told_changes = lines
+        new = [f"atoll:   {line}" for line in lines if line not in self._printed_changes]
+        self._printed_changes = lines
         if new and self._processes.driver is not None:
             print(f"atoll: {HEADING}:", *new, sep="\n", file=sys.stderr, flush=True)
 
@@ -238,7 +240,7 @@ class LearnerRuntime:
         Call this before `step`. You can show up to 32 metrics, including the loss. The values can
         be GPU tensors. With several processes, only rank 0's values are shown.
         """
-        known = {*self._counters.metrics, *self._shown, "loss"}
+        known = {*self._counters.metrics, *self._next_metrics, "loss"}
         for given, value in metrics.items():
             name, number = metric_name(given), one_number(value)
             why = ""
@@ -248,7 +250,7 @@ class LearnerRuntime:
                 why = f"the limit of {MAX_METRICS} has been reached"
             else:
                 known.add(name)
-                self._shown[name] = number
+                self._next_metrics[name] = number
                 if self._has_final_model:
                     site.tell("shown", f"{name}={float(number)}")
             if why and name not in self._refused_metrics:
@@ -274,18 +276,18 @@ class LearnerRuntime:
             channel.check()
         return False
 
-    def _send_everything(self) -> None:
+    def _wait_while_out_of_data(self) -> None:
         """This site's part of the data is trained. Send the remaining work until the run is over,
         or has more for it to do.
         """
         channel, began_s = self._channel, time.monotonic()
-        self._add_all(self._scalars.wait_and_take())
-        self._has_stopped = True
+        self._add_arrived(self._scalars.wait_and_take())
+        self._is_out_of_data = True
         self._processes.rest(
             self._report(), lambda: not (channel.progress.must_stop and self.should_continue())
         )
         if not (channel.progress.must_stop or channel.progress.is_over):
-            self._has_stopped = False
+            self._is_out_of_data = False
             self._counters.stepped_s += time.monotonic() - began_s
             self._processes.cross(self._report())
 
@@ -298,8 +300,8 @@ class LearnerRuntime:
         while not (channel.progress.has_begun or channel.over or channel.cause):
             if processes.must_leave(self.notice.is_given) or unreachable_s > VERSION_0_OUTAGE_S:
                 return
-            processes.wait(self._report(), lambda: False, VERSION_0_NAP_S)
-            unreachable_s = unreachable_s + VERSION_0_NAP_S if channel.trouble else 0.0
+            processes.wait(self._report(), lambda: False, VERSION_0_POLL_S)
+            unreachable_s = unreachable_s + VERSION_0_POLL_S if channel.trouble else 0.0
 
     def _await_final_model(self) -> None:
         """If the run is over, install its final model, or raise. A loop that went on training
@@ -320,13 +322,17 @@ class LearnerRuntime:
     def _report(self) -> StepReport:
         """The report for the driver and this learner's other processes."""
         counters = self._counters
-        within_s = self._sending_s() if self.notice.is_given else math.inf
-        tokens = counters.tokens if self.data_group.counts_tokens else 0
-        ahead = 0 if self._has_stopped else self._processes.steps_ahead
-        lease, num_ahead = (self._rows.reader.lease, self._rows.num_ahead) if self._rows else (0, 0)
-        counts = counters.step, tokens, counters.step_s
-        received = self.received._replace(skipped=counters.skipped)
-        return StepReport(*counts, within_s, counters.metrics, ahead, lease, num_ahead, received)
+        return StepReport(
+            step=counters.step,
+            tokens=counters.tokens if self.data_group.counts_tokens else 0,
+            step_s=counters.step_s,
+            leaves_within_s=self._sending_s() if self.notice.is_given else math.inf,
+            metrics=counters.metrics,
+            steps_ahead=0 if self._is_out_of_data else self._processes.steps_ahead,
+            lease=self._leased.reader.lease if self._leased else 0,
+            ahead=self._leased.num_ahead if self._leased else 0,
+            received=self.received._replace(skipped=counters.skipped),
+        )
 
     def _sending_s(self) -> float:
         """How long the remaining work may take. It is up to a round, and may have to wait for the
@@ -339,13 +345,14 @@ class LearnerRuntime:
         steps_s = (self._processes.steps_ahead + 1) * self._counters.step_s
         return steps_s + self._sending_s() + GOODBYE_S
 
-    def _count(self, tokens: Scalar, loss: Scalar | None) -> None:
+    def _count_step(self, tokens: Scalar, loss: Scalar | None) -> None:
+        """Count a step and update the step time. Tell the supervisor how far the loop has got."""
         counters = self._counters
         now_s = time.monotonic()
         if counters.stepped_s:
             took_s = now_s - counters.stepped_s
             known_s = counters.step_s or took_s
-            counters.step_s = known_s + STEP_TIME_SHARE * (took_s - known_s)
+            counters.step_s = known_s + STEP_TIME_WEIGHT * (took_s - known_s)
         else:
             site.tell("stepped")
         counters.step += 1
@@ -355,7 +362,11 @@ class LearnerRuntime:
             if self._has_trained:
                 site.tell("trained")
         counters.stepped_s = now_s
-        metrics, self._shown = self._shown, {}
+        self._record_tokens_and_metrics(tokens, loss)
+
+    def _record_tokens_and_metrics(self, tokens: Scalar, loss: Scalar | None) -> None:
+        """Record a step's numbers now, or at a later step if any are still on the GPU."""
+        metrics, self._next_metrics = self._next_metrics, {}
         if loss is not None:
             metrics["loss"] = loss
             if isinstance(loss, Tensor) and loss.requires_grad:
@@ -364,16 +375,16 @@ class LearnerRuntime:
             isinstance(metric, Tensor) and not metric.is_cpu for metric in metrics.values()
         )
         if type(tokens) is int and not on_device and not self._scalars:
-            self._add(tokens, metrics)
+            self._add_step(tokens, metrics)
             return
-        self._scalars.give({"": tokens, **metrics})  # no metric has an empty name
-        self._add_all(self._scalars.take())
+        self._scalars.give({TOKENS: tokens, **metrics})
+        self._add_arrived(self._scalars.take())
 
-    def _add_all(self, groups: Iterable[dict[str, float]]) -> None:
+    def _add_arrived(self, groups: Iterable[dict[str, float]]) -> None:
         for metrics in groups:
-            self._add(metrics.pop(""), metrics)
+            self._add_step(metrics.pop(TOKENS), metrics)
 
-    def _add(self, tokens: float, metrics: Mapping[str, Scalar]) -> None:
+    def _add_step(self, tokens: float, metrics: Mapping[str, Scalar]) -> None:
         tokens = round(tokens)
         if tokens < 0 or not (tokens or self._counters.tokens):
             raise ValueError(
@@ -382,56 +393,48 @@ class LearnerRuntime:
                 "pass a Trainer's num_input_tokens_seen, set include_num_input_tokens_seen. With "
                 "atoll.attach, pass the same model that the loop calls"
             )
-        if len(self._first_tokens) < FIRST_STEPS:
-            # A running total would end the run early, and the syncer can't detect it if all sites
-            # make the same mistake. We can: each step adds roughly the first value.
+        if len(self._first_tokens) < RUNNING_TOTAL_STEPS:
             self._first_tokens.append(tokens)
-            first = self._first_tokens
-            grows = all(more - less > first[0] / 2 for less, more in pairwise(first))
-            if len(first) == FIRST_STEPS and grows:
-                raise ValueError(
-                    f"step(tokens=...) got {', '.join(map(str, first))} in its first steps: that "
-                    "looks like a running total. Pass only this step's token count"
-                )
+            _refuse_running_total(self._first_tokens)
         self._counters.tokens += tokens
         if metrics:  # make a new mapping, because the driver may be reading the old one
             self._counters.metrics = {**self._counters.metrics, **metrics}
 
     # ------------------------------------------------------------ data
 
-    def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
+    def shared_samples(self, num_samples: int, reserve: int) -> SharedSamples:
         """The indices for this site, with `reserve` leased rows at hand if the run has any."""
-        if self._rows is not None and self._rows.num_rows == num_rows:
-            return self._rows
-        run_order = EpochOrder(num_rows, self.run_seed)
-        rows = SharedRows(self._channel, run_order, EpochOrder(num_rows, self.data_seed))
+        if self._leased is not None and self._leased.num_samples == num_samples:
+            return self._leased
+        run_order = EpochOrder(num_samples, self.run_seed)
+        samples = SharedSamples(self._channel, run_order, EpochOrder(num_samples, self.data_seed))
         num_shared = self._who.terms.dataset_items
-        if num_shared not in (0, num_rows):
-            log.warning(OTHER_SIZE, num_shared, num_rows)
+        if num_shared not in (0, num_samples):
+            log.warning(OTHER_SIZE, num_shared, num_samples)
         elif self._channel.progress.lease_items:
-            self._rows = rows
-            rows.reserve(reserve)
+            self._leased = samples
+            samples.reserve(reserve)
             self._processes.cross(self._report())
-            self._wait_for(rows.has_reserve, FIRST_LEASE_S)
-        return rows
+            self._wait_for(samples.has_reserve, FIRST_LEASE_S)
+        return samples
 
     @property
     def ignores_leases(self) -> bool:
         """Whether the run hands out this site's rows, as its plan asks, but it has drawn none."""
         has_leases = self._channel.progress.lease_items and not self._who.terms.dataset_items
-        is_drawing = self._rows is not None and self._rows.is_used
+        is_drawing = self._leased is not None and self._leased.is_used
         # Of several processes, the first may be the only one that reads.
         return bool(has_leases) and not is_drawing and self._processes.driver is not None
 
     @property
     def repeated_items(self) -> int:
         """How many items were repeated because no shared ones were available."""
-        return self._rows.repeats if self._rows else 0
+        return self._leased.repeats if self._leased else 0
 
-    def _wait_for(self, is_there: Callable[[], bool], limit_s: float) -> None:
-        """Wait between two steps until `is_there()` is true, or the loop has to end."""
+    def _wait_for(self, is_ready: Callable[[], bool], limit_s: float) -> None:
+        """Wait between two steps until `is_ready()` is true, or the loop has to end."""
         self._processes.wait(
-            self._report(), lambda: is_there() or not self.should_continue(), limit_s
+            self._report(), lambda: is_ready() or not self.should_continue(), limit_s
         )
 
     # ------------------------------------------------------------ evaluation and progress
@@ -654,22 +657,26 @@ class LearnerRuntime:
         for hook in self.hooks:
             hook.remove()
         atexit.unregister(self._close_at_exit)
+        self._leave(limit_s, why, is_done)
+
+    def _leave(self, limit_s: float | None, why: str, is_done: bool) -> None:
+        """Send the remaining work if there is time, stop the threads, and release the model."""
         processes = self._processes
-        in_order = limit_s is None or limit_s > 0
+        is_orderly = limit_s is None or limit_s > 0
         if limit_s is None:
             limit_s = self._sending_s()
         if self.notice.is_given:
             why, is_done = f"it received {self.notice.name}", False
             log.info("%s: %s", self.name, why)
         try:
-            if in_order and not self.why_over and self.were_weights_replaced:
+            if is_orderly and not self.why_over and self.were_weights_replaced:
                 log.warning(NOT_TRAINED, self.name)
                 self._tell(ev.LeaveAsked(why, 0.0, is_done))
                 limit_s = 0.0
-            if in_order:  # even if no time is left, because other processes are waiting
-                self._add_all(self._scalars.wait_and_take())
+            if is_orderly:  # even if no time is left, because other processes are waiting
+                self._add_arrived(self._scalars.wait_and_take())
                 processes.leave(self._report(), ev.LeaveAsked(why, limit_s, is_done))
-            if is_done or in_order:
+            if is_done or is_orderly:
                 processes.say_goodbye()
         finally:  # even after Ctrl-C
             self._tell(ev.LeaveAsked(why, 0.0, is_done))  # leave now, even mid-upload
@@ -711,7 +718,9 @@ class LearnerRuntime:
         processes may be gone. Ctrl-C by itself doesn't corrupt the work.
         """
         failed = error is not None and not isinstance(error, KeyboardInterrupt)
-        return 0.0 if failed or self._is_crossing or not self._processes.can_leave_alone else None
+        return (
+            0.0 if failed or self._is_in_boundary or not self._processes.can_leave_alone else None
+        )
 
     def _close_at_exit(self) -> None:
         """Close when the process ends."""
@@ -730,3 +739,17 @@ class LearnerRuntime:
             why = f"its loop raised {type(error).__name__}"
             self.close(self._limit_after(error), why, is_done=False)
         return False
+
+
+def _refuse_running_total(first_tokens: Sequence[int]) -> None:
+    """Raise if the token counts of the first steps look like a running total: 100, 200, 300, ...
+
+    A running total would end the run early, and the syncer can't detect it if all sites make the
+    same mistake.
+    """
+    grows = all(later - earlier > first_tokens[0] / 2 for earlier, later in pairwise(first_tokens))
+    if len(first_tokens) == RUNNING_TOTAL_STEPS and grows:
+        raise ValueError(
+            f"step(tokens=...) got {', '.join(map(str, first_tokens))} in its first steps: that "
+            "looks like a running total. Pass only this step's token count"
+        )

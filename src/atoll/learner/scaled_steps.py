@@ -52,7 +52,7 @@ CHECKED = re.compile(r"(Paged|Fused|DeepSpeedCPU)?(AdamW?|SGD)(\d+bit|Fp8)?")
 """The names of plain Adam and SGD in torch, bitsandbytes, torchao, apex and DeepSpeed."""
 CEILING_TIMES_WIDTH = 0.12
 """roberta-base, which is 768 wide, learned at 1.7e-4, and collapsed for good at 3.4e-4."""
-ADAPTER_TIMES = 10
+ADAPTER_RATE_RATIO = 10
 """An adapter takes about this many times the rate of the matrix that it stands for."""
 
 
@@ -90,7 +90,7 @@ def rate_ceiling(layout: Layout) -> float:
                 tensor.shape[1:] if tensor.stacked_columns else (tensor.num_rows, tensor.row_numel)
             )
             shorter, longer = sorted(sides)
-            widths.append(max(shorter, longer / ADAPTER_TIMES))
+            widths.append(max(shorter, longer / ADAPTER_RATE_RATIO))
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
 
 
@@ -138,7 +138,7 @@ class ScaledSteps:
         self, optimizer: Optimizer, scaling: Callable[[], Scaling], ceiling: float = math.inf
     ):
         self._optimizer, self._scaling, self._ceiling = optimizer, scaling, ceiling
-        self._own_settings: list[tuple[dict[str, Any], str, Any]] = []
+        self._original_settings: list[tuple[dict[str, Any], str, Any]] = []
         """Each group, key and value that has to be put back."""
         self._warm_steps = REWARM_STEPS
         self._is_checked = bool(CHECKED.fullmatch(_name_of(optimizer)))
@@ -166,7 +166,7 @@ class ScaledSteps:
             return args, options
 
         def closure_then_scale() -> Any:
-            self._put_back()
+            self._restore()
             loss = closure()  # Lightning's whole training step, which may log the rate
             self._scale()
             return loss
@@ -177,21 +177,21 @@ class ScaledSteps:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, *_: object) -> None:
-        self._put_back()
+        self._restore()
         self._warm_steps = min(REWARM_STEPS, self._warm_steps + 1)
 
     def _scale(self) -> None:
-        self._put_back()  # in case the last step raised
+        self._restore()  # in case the last step raised
         factor, power, limit, beta2_power = self._scaling()
-        warmth = self._warm_steps / REWARM_STEPS
+        multiplier = self._warm_steps / REWARM_STEPS
         if limit < NO_LIMIT and rate_of(self._optimizer) > limit:
-            warmth *= limit / rate_of(self._optimizer)
-        if factor == power == beta2_power == warmth == 1:
+            multiplier *= limit / rate_of(self._optimizer)
+        if factor == power == beta2_power == multiplier == 1:
             return
         for group in self._optimizer.param_groups:
             if group.get("lr") is not None:
                 ceiling = self._ceiling if _has_ceiling(group) else math.inf
-                self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * warmth)
+                self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * multiplier)
             if "betas" in group and power > 1:
                 beta1, *others = group["betas"]
                 self._change(group, "betas", (beta1**power, *others))
@@ -200,10 +200,10 @@ class ScaledSteps:
                 self._change(group, "betas", (beta1, scaled_beta2(beta2, beta2_power)))
 
     def _change(self, group: dict[str, Any], key: str, value: Any) -> None:
-        self._own_settings.append((group, key, group[key]))
+        self._original_settings.append((group, key, group[key]))
         group[key] = value
 
-    def _put_back(self) -> None:
-        while self._own_settings:
-            group, key, value = self._own_settings.pop()
+    def _restore(self) -> None:
+        while self._original_settings:
+            group, key, value = self._original_settings.pop()
             group[key] = value

@@ -151,6 +151,15 @@ class SpotChecks:
                 "and changing the model before you join. With params=, pass the parameters "
                 "themselves, not their .data or a state_dict()"
             )
+        self._sample_after_step()
+        for votes in self._votes.take():
+            self._check_overwritten(votes)
+            self._check_idle(votes)
+        if self._step % FROZEN_STEPS == 1:
+            self._warn_of_unfrozen()
+
+    def _sample_after_step(self) -> None:
+        """Sample the followed values, if any. After the second step, count the votes."""
         followed = self._followed
         if followed is not None:
             if self._access.refresh is not None:
@@ -161,10 +170,6 @@ class SpotChecks:
                 self._followed, self._follow_from_step = None, self._step + REST_STEPS
             else:
                 followed.stepped = followed.start = now
-        for votes in self._votes.take():
-            self._judge(votes)
-        if self._step % FROZEN_STEPS == 1:
-            self._warn_of_unfrozen()
 
     def _warn_of_unfrozen(self) -> None:
         unfrozen = [name for name, parameter in self._frozen.items() if parameter.requires_grad]
@@ -243,7 +248,8 @@ class SpotChecks:
             samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
         return samples
 
-    def _judge(self, votes: Mapping[str, float]) -> None:
+    def _check_overwritten(self, votes: Mapping[str, float]) -> None:
+        """Count a strike for each tensor whose install was overwritten. Raises at `STRIKES`."""
         for name in [key.removesuffix(" votes") for key in votes if key.endswith(" votes")]:
             num_votes = votes[f"{name} votes"]
             if num_votes < MIN_VOTES:
@@ -261,6 +267,9 @@ class SpotChecks:
                     "Train the model's own parameters, or pass the copies as params=. "
                     "With JAX, continue with the parameters that step() returns"
                 )
+
+    def _check_idle(self, votes: Mapping[str, float]) -> None:
+        """Warn or raise if the steps have changed no value in `IDLE_CHECKS` checks in a row."""
         if any(count for key, count in votes.items() if key.endswith(" changed")):
             self._num_idle, self._is_optimizer_idle = 0, self._has_optimizer
             return
@@ -272,7 +281,8 @@ class SpotChecks:
                     f"{what}. The optimizer that it joined with isn't taking steps: join with the "
                     "model and the optimizer that the loop trains"
                 )
-            # This may be harmless: a rate of 0, no rewards yet, or only a few rows being trained.
+            # This may be harmless: the learning rate is 0, there are no rewards yet, or only a few
+            # rows of an embedding are trained.
             log.warning("%s. Is the learning rate 0, or does the loop train a copy?", what)
 
 

@@ -29,7 +29,7 @@ from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 
 INITIAL_PAUSE_S = 1.0
-NAP_S = 0.2
+POLL_S = 0.2
 
 log = logging.getLogger("atoll.learner")
 
@@ -60,7 +60,7 @@ class Transfers:
         self._operations, self._layout = operations, operations.model.layout
         self._tell = tell
         self._stopped = threading.Event()
-        self._kept: dict[int, tuple[Version | None, Arrivals]] = {}
+        self._partial_downloads: dict[int, tuple[Version | None, Arrivals]] = {}
         """The tiles of each download that failed, and its base."""
         self.saved_fragments: frozenset[int] = frozenset()
         """The fragments whose version 0 the syncer has. The driver keeps this up to date."""
@@ -79,11 +79,17 @@ class Transfers:
         """
         again, operation.was_sent = operation.was_sent, True
         self.transport.up.submit(
-            lambda own: self._tell(self._upload(own, pseudo_gradient, operation, again))
+            lambda connection: self._tell(
+                self._upload(connection, pseudo_gradient, operation, again)
+            )
         )
 
     def _upload(
-        self, own: Connection, pseudo_gradient: PseudoGradient, operation: CutOperation, again: bool
+        self,
+        connection: Connection,
+        pseudo_gradient: PseudoGradient,
+        operation: CutOperation,
+        again: bool,
     ) -> ev.Uploaded | ev.UploadFailed:
         try:
             payload = self.encoded(operation)
@@ -93,7 +99,7 @@ class Transfers:
                 pseudo_gradient,
                 lambda tile: payload[tile].body,
             )
-            self.transport.upload(own, upload, lambda: not operation.withdrawn, again)
+            self.transport.upload(connection, upload, lambda: not operation.withdrawn, again)
         except NotFiniteError as error:
             return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", True, NON_FINITE)
         except ValueError as error:  # a garbled answer, not a broken model
@@ -106,7 +112,7 @@ class Transfers:
 
     def encoded(self, operation: CutOperation) -> list[TileFile]:
         """Wait for an operation's tiles. Raises NotFiniteError or GivenUpError."""
-        while not wait([operation.files], NAP_S).done:
+        while not wait([operation.files], POLL_S).done:
             if operation.withdrawn or self._stopped.is_set():
                 raise GivenUpError("this pseudo-gradient isn't needed any more")
         return operation.files.result()
@@ -126,11 +132,11 @@ class Transfers:
         training hasn't started, so the model's own values may be those of version 0.
         """
         self.transport.down.submit(
-            lambda own: self._tell(self._fetch(own, order, base, may_have_initial))
+            lambda connection: self._tell(self._fetch(connection, order, base, may_have_initial))
         )
 
     def _fetch(
-        self, own: Connection, order: fx.Fetch, base: Version | None, may_have_initial: bool
+        self, connection: Connection, order: fx.Fetch, base: Version | None, may_have_initial: bool
     ) -> FetchedVersion | ev.FetchFailed:
         fragment, version = order.fragment, order.version
 
@@ -140,15 +146,15 @@ class Transfers:
                     return self._own_files(fragment)
             return ()
 
-        kept_base, kept = self._kept.pop(fragment, (None, {}))
+        kept_base, kept = self._partial_downloads.pop(fragment, (None, {}))
         kept = kept if kept_base is base else {}
         received_before = self.transport.num_received
         try:
             found = self.transport.fetch(
-                own, self._layout, fragment, base, version, own_files, kept
+                connection, self._layout, fragment, base, version, own_files, kept
             )
         except LinkError as error:
-            self._kept[fragment] = base, kept
+            self._partial_downloads[fragment] = base, kept
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
             # Bytes of a bad copy are no progress: the same ones would arrive for ever.
@@ -183,11 +189,11 @@ class Transfers:
     def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
         """Send the own weights as the run's version 0. For `of_shard`, see `CutOperation`."""
 
-        def upload(own: Connection) -> None:
+        def upload(connection: Connection) -> None:
             try:
                 for fragment in fragments:
                     with suppress(GivenUpError):  # another learner was faster
-                        self._upload_initial(own, fragment, of_shard)
+                        self._upload_initial(connection, fragment, of_shard)
             except LinkError as error:
                 self._tell(ev.InitialUploaded(str(error)))
             else:
@@ -195,7 +201,7 @@ class Transfers:
 
         self.transport.up.submit(upload)
 
-    def _upload_initial(self, own: Connection, fragment: int, of_shard: bool) -> None:
+    def _upload_initial(self, connection: Connection, fragment: int, of_shard: bool) -> None:
         """Send a fragment until the syncer has it. Raises LinkError if that is in vain."""
 
         def is_wanted() -> bool:
@@ -213,7 +219,7 @@ class Transfers:
         upload = TileUpload(self._layout, fragment, None, bodies.__getitem__)
         for attempt in count():
             try:
-                self.transport.upload(own, upload, is_wanted, again=attempt > 0)
+                self.transport.upload(connection, upload, is_wanted, again=attempt > 0)
                 break
             except LinkError as error:
                 if is_final(error):

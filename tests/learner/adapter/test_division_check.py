@@ -27,4 +27,4 @@ def test_mark(number: int, warns: bool, caplog: pytest.LogCaptureFixture) -> Non
     """Two processes take three batches of two rows."""
     check = DivisionCheck(Job(Data(2), replicas=2), Marks(2, number))
     check.stepped([Size((2, 8))] * 3, is_sliced=False, num_prefetched=0)
-    assert ("move the mark" in caplog.text) == warns
+    assert ("move the placeholder" in caplog.text) == warns

@@ -23,7 +23,7 @@ from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.order import EpochOrder
-from atoll.learner.data import DataGroup, SharedRows
+from atoll.learner.data import DataGroup, SharedSamples
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.dealing import Dealer
 from atoll.learner.driver import Channel
@@ -58,9 +58,9 @@ class Process:
     progress: float = 0.0
     run_seed, terms = 7, RunTerms(ProtocolSettings(M=2), has_length=False)
 
-    def shared_rows(self, num_rows: int, reserve: int) -> SharedRows:
+    def shared_samples(self, num_rows: int, reserve: int) -> SharedSamples:
         orders = EpochOrder(num_rows, 0), EpochOrder(num_rows, 1)
-        rows = SharedRows(Channel(progress=self.heard), *orders)
+        rows = SharedSamples(Channel(progress=self.heard), *orders)
         if self.heard.lease_items:
             rows.reserve(reserve)
         return rows

@@ -15,11 +15,11 @@ UNSLICED_STEPS = 8
 """After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
 NOT_SLICED = (
     "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
-    f"rows that its loader draws. {TURN_OFF}"
+    f"samples that its loader draws. {TURN_OFF}"
 )
-WRONG_MARK = (
+WRONG_PLACEHOLDER = (
     "{batch:N} has become %d, but that is neither the size of this training's batches nor their "
-    "number in a step. So the batch may not be divided: move the mark to one of those"
+    "number in a step. So the batch may not be divided: move the placeholder to one of those"
 )
 log = logging.getLogger("atoll.learner")
 
@@ -38,19 +38,19 @@ class DivisionCheck:
             return
         # The first dimension may be the time, and the size may vary with padding, so use both.
         # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
-        rows, size = [shape[0] for shape in shapes], max(shape.numel() for shape in shapes)
+        batch_sizes, size = [shape[0] for shape in shapes], max(shape.numel() for shape in shapes)
         if self._first_size is None:
-            self._first_size = max(rows), size
-            self._check_mark(rows)
-        is_whole = max(rows) >= self._first_size[0] and size >= self._first_size[1]
+            self._first_size = max(batch_sizes), size
+            self._check_placeholder(batch_sizes)
+        is_whole = max(batch_sizes) >= self._first_size[0] and size >= self._first_size[1]
         self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
         if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
             log.warning(NOT_SLICED)
 
-    def _check_mark(self, rows: list[int]) -> None:
+    def _check_placeholder(self, batch_sizes: list[int]) -> None:
         job = self._job
         stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
-        numbers = {*rows, len(rows), sum(rows), *stated}
+        numbers = {*batch_sizes, len(batch_sizes), sum(batch_sizes), *stated}
         numbers |= {number * job.replicas for number in numbers}
         if self._marks.division > 1 and self._marks.batch not in numbers:
-            log.warning(WRONG_MARK, self._marks.batch)
+            log.warning(WRONG_PLACEHOLDER, self._marks.batch)

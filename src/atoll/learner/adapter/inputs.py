@@ -26,7 +26,7 @@ from atoll.tensors.describe import is_sharded
 
 MOST_VALUES = 2**16
 """Of a larger tensor, only about so many values are used."""
-ODD = 0x2545F4914F6CDD1D
+HASH_MULTIPLIER = 0x2545F4914F6CDD1D
 
 
 class Inputs:
@@ -41,8 +41,8 @@ class Inputs:
         self.prefetched_steps = 0
         """How many of the first steps may have batches from before the site joined."""
         self._num_batches = self._num_steps = 0
-        self._step: list[torch.Size] = []
-        self._sample: dict[str, Tensor] = {}
+        self._step_shapes: list[torch.Size] = []
+        self._checksums: dict[str, Tensor] = {}
         self._scalars = DeviceScalars()
         self._pending: list[tuple[int, str]] = []
         """The number and the salt of each sample in `_scalars`."""
@@ -52,23 +52,25 @@ class Inputs:
         tensors = [tensor for tensor in tensors_in(batch) if _is_data(tensor)]
         if not tensors:
             return
-        self._step.append(tensors[0].shape)
+        self._step_shapes.append(tensors[0].shape)
         number, self._num_batches = self._num_batches, self._num_batches + 1
         if self._key and sample_of(number) is not None:
             for place, tensor in enumerate(tensors):
-                self._sample[f"{number}/{place}"] = _checksum(tensor)
+                self._checksums[f"{number}/{place}"] = _checksum(tensor)
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
         """Update `received`. Returns the shape of the first input in each of the step's batches.
 
         Samples with different `salt` aren't compared, as for two passes over the data.
         """
-        shapes, self._step = self._step, []
+        shapes, self._step_shapes = self._step_shapes, []
         self._num_steps += 1
-        rows = self._replicas * sum(shape[0] for shape in shapes)
+        num_samples = self._replicas * sum(shape[0] for shape in shapes)
         before = self.received
-        received = before._replace(rows=before.rows + rows, first_rows=before.first_rows or rows)
-        self._send_whole_samples(salt)
+        received = before._replace(
+            rows=before.rows + num_samples, first_rows=before.first_rows or num_samples
+        )
+        self._copy_finished_windows(salt)
         for checksums in self._scalars.take():
             number, salt = self._pending.pop(0)
             by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
@@ -81,11 +83,11 @@ class Inputs:
         self.received = received
         return shapes
 
-    def _send_whole_samples(self, salt: str) -> None:
+    def _copy_finished_windows(self, salt: str) -> None:
         """Begin to copy their checksums from the device."""
-        for first, group in groupby(list(self._sample), lambda name: sample_of(_batch_of(name))):
+        for first, group in groupby(list(self._checksums), lambda name: sample_of(_batch_of(name))):
             if first is not None and first + SAMPLE_BATCHES <= self._num_batches:
-                checksums = {name: self._sample.pop(name) for name in group}
+                checksums = {name: self._checksums.pop(name) for name in group}
                 if self._num_steps > self.prefetched_steps:
                     self._scalars.give(checksums)
                     self._pending.append((first, salt))
@@ -105,7 +107,7 @@ def _checksum(tensor: Tensor) -> Tensor:
     values = tensor.detach().flatten()[:: tensor.numel() // MOST_VALUES | 1]
     if values.is_floating_point():
         values = values.to(torch.bfloat16).contiguous().view(torch.int16)
-    places = torch.arange(1, len(values) + 1, device=values.device) * ODD
+    places = torch.arange(1, len(values) + 1, device=values.device) * HASH_MULTIPLIER
     return (values.long() * (places ^ (places >> 32))).sum()
 
 

@@ -40,7 +40,7 @@ log = logging.getLogger("atoll.learner")
 _moved: dict[str, str] = {}
 """What to say about each folder that was chosen in place of the wanted one."""
 _remarks: list[str] = []
-_shared: list[Path] = []
+_warned_about: list[Path] = []
 """The file that was warned of. One is enough."""
 
 
@@ -57,7 +57,7 @@ def _claimed_folder(wanted: str) -> str:
     if site.CLAIMS not in os.environ or "://" in wanted:
         return wanted
     name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
-    owner = _first_to_claim(_claim_on(path, Path(os.environ[site.CLAIMS])))
+    owner = _first_to_claim(_claim_path(path, Path(os.environ[site.CLAIMS])))
     if owner == name:
         return wanted
     # Beside the working folder would be outside the user's project.
@@ -77,7 +77,7 @@ def note_options() -> None:
     words = [part for word in sys.argv for part in word.split("=", 1)]
     for option, value in pairwise(words):
         if OUTPUT_OPTION.fullmatch(option) and site.CLAIMS in os.environ:
-            owner = _first_to_claim(_claim_on(Path(value), Path(os.environ[site.CLAIMS])))
+            owner = _first_to_claim(_claim_path(Path(value), Path(os.environ[site.CLAIMS])))
             if owner != os.environ[site.NAME]:
                 _remarks.append(SHARED_FILE % (owner, f"to {value}"))
     if site.KEEPS_OFF_HUB in os.environ and {"--push_to_hub", "--push-to-hub"} & {*words}:
@@ -101,7 +101,7 @@ def _first_to_claim(claim: Path) -> str:
     return str(claim.readlink())
 
 
-def _claim_on(path: Path, claims: Path) -> Path:
+def _claim_path(path: Path, claims: Path) -> Path:
     return claims / hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
 
 
@@ -113,7 +113,7 @@ def note_written_files() -> None:
             name = str(arguments[0])
             if name.endswith((".json", ".yaml", ".yml")):
                 with suppress(OSError):  # an error here would fail the script's own call
-                    _claim_on(Path(name), claims).touch()
+                    _claim_path(Path(name), claims).touch()
             if name.endswith(RESULTS):
                 warn_if_shared(name)
 
@@ -133,17 +133,17 @@ def warn_if_shared(file: str | os.PathLike[str]) -> None:
         below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
         if not below or any(part.startswith(".") for part in below[0].parts):
             return
-        claim = _claim_on(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote")
+        claim = _claim_path(path, Path(os.environ[site.CLAIMS])).with_suffix(".wrote")
         owner = _first_to_claim(claim)
-        if owner != os.environ[site.NAME] and not _shared:
-            _shared.append(path)
+        if owner != os.environ[site.NAME] and not _warned_about:
+            _warned_about.append(path)
             log.warning(SHARED_FILE, owner, file)
 
 
 def is_result(path: Path, claims: Path) -> bool:
     """Whether a site has written this file as it is now."""
     with suppress(OSError):
-        return path.stat().st_mtime < _claim_on(path, claims).stat().st_mtime + WRITE_S
+        return path.stat().st_mtime < _claim_path(path, claims).stat().st_mtime + WRITE_S
     return False
 
 

@@ -50,7 +50,7 @@ NOT_READ = "the loop doesn't read the loader that Atoll was given, or had alread
 NO_CLIPPING = 1e18
 LENGTH_TWICE = (
     "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
-    "Write the number without a mark"
+    "Write the number without a placeholder"
 )
 
 
@@ -89,7 +89,7 @@ class Site:
         """Whether the dealer finds the training loader by itself."""
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         self._is_over = False
-        self._best = ""
+        self._best_path = ""
 
     @property
     def has_joined(self) -> bool:
@@ -104,7 +104,7 @@ class Site:
         anything from its accumulation. It waits for the syncer, and raises `JoinError`.
         """
         site.refuse_second_training()
-        _check(job)
+        _check_job(job)
         self._terms = terms = terms_of(self._invite, self._name, self._options)
         same_data = self._options.same_data
         num_peers = 1 if same_data is None else dist.get_world_size(same_data)
@@ -142,11 +142,11 @@ class Site:
         plan = None
         if self._terms is not None:
             self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
-            advice = _advice(self.job, self.assignment, self._terms.protocol.M)
+            advice = _placeholder_advice(self.job, self.assignment, self._terms.protocol.M)
             remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
             plan = Plan(self.job, self.assignment, remarks)
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
-        options = _with_copy_in(str(folder), self._options)
+        options = _with_checkpoint_in(str(folder), self._options)
         self._runtime = join_with(plan, self._local, self._invite, self._name, options)
         self.learner = Learner(self._runtime)
         group = self._runtime.data_group
@@ -173,8 +173,8 @@ class Site:
             return  # type: ignore[unreachable]
         inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
         if is_stream(loader):
-            batch_rows = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
-            seat = self._take_seat(batch_rows, num_prefetched(loader))
+            batch_samples = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
+            seat = self._take_seat(batch_samples, num_prefetched(loader))
             divide_stream(loader, seat, self.learner.incarnation)
         else:
             self._dealer.share(loader)
@@ -183,13 +183,13 @@ class Site:
         """In place of `share`, for a stream of batches that is no `DataLoader`: those of this site.
         If the trainer has loaded a checkpoint, the stream has to go on from there by itself.
         """
-        seat = self._take_seat(batch_rows=1, num_ahead=0)
+        seat = self._take_seat(batch_samples=1, num_ahead=0)
         if self._plan.job.steps_done:
             seat.skip = 0
         return seat.samples_of(batches)
 
-    def _take_seat(self, batch_rows: int, num_ahead: int) -> StreamSeat:
-        seat = seat_of(self._runtime, self._plan.assignment, batch_rows, num_ahead)
+    def _take_seat(self, batch_samples: int, num_ahead: int) -> StreamSeat:
+        seat = seat_of(self._runtime, self._plan.assignment, batch_samples, num_ahead)
         if self._num_steps:  # a new loader for another epoch
             seat.skip = 0
         self._seats.append(seat)
@@ -258,19 +258,19 @@ class Site:
         if self._terms is None:
             return
         if self._is_over:
-            raise self._misfit("the trainer went on after `step` had returned False")
+            raise self._adapter_error("the trainer went on after `step` had returned False")
         if self._pause is not None:
-            raise self._misfit("the trainer took a step during a `pause`")
+            raise self._adapter_error("the trainer took a step during a `pause`")
         must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
         if must_have_read and self._runtime.ignores_leases:
-            raise self._misfit(NOT_READ)
+            raise self._adapter_error(NOT_READ)
         assigned = self.assignment.accumulation
         is_too_large = num_batches > assigned and assigned < self.job.accumulation
         self._num_too_large = self._num_too_large + 1 if is_too_large else 0
         if self._num_too_large == TOO_LARGE_STEPS:
-            raise self._misfit(f"its steps have {num_batches} batches, and not {assigned}")
+            raise self._adapter_error(f"its steps have {num_batches} batches, and not {assigned}")
 
-    def _misfit(self, how: str) -> JoinError:
+    def _adapter_error(self, how: str) -> JoinError:
         if self._library is not None:
             return self._library.changed(how)
         site.report(Refused(how))
@@ -309,10 +309,10 @@ class Site:
         """Say which of the trainer's checkpoints is its best so far, for the run's summary. The
         sites' checkpoints are compared by `loss`, so negate a score that should be high.
         """
-        if path != self._best and math.isfinite(float(loss)):
+        if path != self._best_path and math.isfinite(float(loss)):
             inside = os.path.relpath(path)
             site.tell("best", f"{float(loss)} {path if inside.startswith('..') else inside}")
-        self._best = path
+        self._best_path = path
 
     @property
     def epoch(self) -> float | None:
@@ -368,15 +368,23 @@ class Site:
         with learner.merged("saving"):
             self.resume()
             learner.close()
-        terms = self._terms
-        if has_ended_itself and terms is not None and not (terms.has_length or terms.is_guest):
-            if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
-                install_final_model(learner, self._local, self._invite, self._options)
-            elif not site.is_supervised() and learner.data_group.group == 0:
-                tell_loop_has_ended(learner, self._invite)
+        if has_ended_itself:
+            self._after_early_end(keep_weights)
+
+    def _after_early_end(self, keep_weights: bool) -> None:
+        """The loop has ended before the run. If the sites' loops decide when the run ends, wait for
+        the final model, or at least tell the syncer.
+        """
+        terms, learner = self._terms, self._runtime
+        if terms is None or terms.has_length or terms.is_guest:
+            return
+        if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
+            install_final_model(learner, self._local, self._invite, self._options)
+        elif not site.is_supervised() and learner.data_group.group == 0:
+            tell_loop_has_ended(learner, self._invite)
 
 
-def _check(job: Job) -> None:
+def _check_job(job: Job) -> None:
     if job.steps and job.epochs:
         raise JoinError("a job has either steps or epochs: leave one of them out")
     if job.epochs and not job.data.num_batches:
@@ -385,7 +393,7 @@ def _check(job: Job) -> None:
         raise JoinError("a job's accumulation has to be 1 or more, and its length 0 or more")
 
 
-def _advice(job: Job, assignment: Assignment, num_sites: int) -> str:
+def _placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str:
     """The marks that would help, in the words of the user's own command."""
     if site.COMMAND not in os.environ:
         return ""
@@ -400,7 +408,7 @@ def _advice(job: Job, assignment: Assignment, num_sites: int) -> str:
     return ""
 
 
-def _with_copy_in(folder: str, options: SiteOptions) -> SiteOptions:
+def _with_checkpoint_in(folder: str, options: SiteOptions) -> SiteOptions:
     """The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it."""
     has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
     if has_place or not folder or "://" in folder:  # not a local disk

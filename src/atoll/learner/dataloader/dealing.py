@@ -180,7 +180,7 @@ class Dealer:
         if reading == "leased" and length_of(loader.dataset) == job.data.num_rows:
             self._limit_prefetching(loader)
             reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
-            leases = learner.shared_rows(job.data.num_rows, reserve)
+            leases = learner.shared_samples(job.data.num_rows, reserve)
         sampler, rank = original_sampler(loader), self._seed_index or 0
         seat = 0 if learner.terms.has_own_data else learner.heard.seat
         self._hands[loader] = Hand(
