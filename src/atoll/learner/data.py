@@ -1,11 +1,13 @@
-"""Hands a training loop its part of the data that the sites share.
+"""Gives a training loop its part of the dataset that the sites share.
 
-A trainer's loader, `learner.batches` and `learner.streams` all take their indices from one
-`SharedSamples`, which reads this site's leases (`core/workload/leases.py`). Rows count as read once
-they are drawn, so a crash may skip the few that a DataLoader had prefetched.
+The syncer hands out *leases*: ranges of positions in a shuffled order that all sites know
+(`core/workload/leases.py`). `SharedSamples` turns this site's leases into sample indices, for a
+trainer's loader, `learner.batches` and `learner.streams`. Samples count as read once they are
+drawn, so a crash may skip the few that a DataLoader had prefetched.
 
-The loop waits only for its first leases, up to a deadline. After that, if it has none, it repeats
-rows in its own order: that is better than an idle GPU. Each time, it doubles its reserve.
+The loop waits only for its first leases, up to a deadline. If it runs out later, it repeats samples
+in its own order, which is better than an idle GPU. Each time that happens, it doubles the number of
+leases that it asks for in advance.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ _ORDER_OPTIONS = (
     "in_order",
     "generator",
 )
-"""DataLoader options that decide the order of the items. The loop can't set them."""
+"""DataLoader options that decide the order of the samples. The loop can't set them."""
 _KEPT_OPTIONS = ("pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
 """Options that are copied from the loop's own DataLoader."""
 log = logging.getLogger("atoll.learner")
@@ -47,10 +49,10 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(frozen=True, slots=True)
 class DataGroup:
-    """Which of the learner's items this process reads.
+    """Which part of the site's samples this process trains on.
 
-    All processes draw the same items, and each group takes its part. Processes in one group, such
-    as tensor-parallel peers, train on the same items.
+    All of a site's processes draw the same indices, and group `group` takes every `num_groups`-th.
+    Processes in one group, such as tensor-parallel peers, train on the same samples.
     """
 
     group: int = 0
@@ -60,39 +62,39 @@ class DataGroup:
 
 
 class SharedSamples:
-    """Draws indices: from leases in the run's order, or else in this site's own order."""
+    """Draws sample indices from this site's leases, or in the site's own order if it has none."""
 
     def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
         self._channel, self._run_order, self._own_order = channel, run_order, own_order
         self._num_own = 0
         self.is_used = False
-        """Whether any row has been drawn."""
+        """Whether any sample has been drawn."""
         self._is_repeating = False
         self.reader = LeaseReader()
         self.num_ahead = 0
-        """How many leases it wants in reserve; 0 if the run has none for this data."""
+        """How many leases to ask for in advance; 0 if the run doesn't lease out this dataset."""
 
     @property
     def num_samples(self) -> int:
-        """The size of the data set."""
+        """The size of the dataset."""
         return self._run_order.size
 
     @property
     def repeats(self) -> int:
-        """How many rows it has drawn in its own order, for lack of leases."""
+        """How many samples were drawn in the site's own order because the leases had run out."""
         return self._num_own if self.num_ahead else 0
 
     def reserve(self, num_samples: int) -> None:
-        """From now on, ask for leases with at least so many rows."""
+        """From now on, ask for enough leases in advance to cover `num_samples`."""
         num_leases = ceil_div(num_samples, self._channel.progress.lease_items)
         self.num_ahead = min(MOST_AHEAD, 1 + num_leases)
 
     def has_reserve(self) -> bool:
-        """Whether those leases have arrived."""
+        """Whether the leases that `reserve` asked for have arrived."""
         return len(self._channel.progress.leases) >= self.num_ahead
 
     def take(self, batch_size: int, group: DataGroup) -> list[int]:
-        """The indices of a group's next batch."""
+        """Draw the next batch of every group, and return the indices for `group`."""
         self.is_used = True
         num_samples, run = batch_size * group.num_groups, self._channel.progress
         leased = self.reader.draw(run.leases, num_samples) if self.num_ahead else []
@@ -106,7 +108,9 @@ class SharedSamples:
         ]
 
     def take_lease(self, batch_samples: int) -> range:
-        """The positions of the next lease."""
+        """Draw a whole lease, and return its positions in the run's order. If there is none, the
+        range is empty, and the caller repeats one batch of `batch_samples`.
+        """
         self.is_used = True
         positions = self.reader.draw_lease(self._channel.progress.leases)
         self._num_own += 0 if positions else batch_samples
@@ -114,7 +118,8 @@ class SharedSamples:
         return positions
 
     def _note_repeating(self, is_repeating: bool) -> None:
-        if not self.num_ahead or self._channel.progress.must_stop:  # then none are granted
+        """Log when the leases run out or come back. When they run out, double the reserve."""
+        if not self.num_ahead or self._channel.progress.must_stop:  # no leases are expected
             return
         if is_repeating and not self._is_repeating:
             self.num_ahead, trouble = min(MOST_AHEAD, 2 * self.num_ahead), self._channel.trouble
@@ -129,14 +134,14 @@ class SharedSamples:
 
 
 def reserve_for(loader: DataLoader[Any], batch_samples: int, batches_per_step: int = 1) -> int:
-    """How many leased rows a loader needs at hand, so that it never runs out."""
+    """How many leased samples a loader needs in advance, so that it never runs out."""
     num_prefetched = 1 + loader.num_workers * (loader.prefetch_factor or 0)
     return batch_samples * (num_prefetched + RESERVE_STEPS * batches_per_step)
 
 
 @dataclass(frozen=True, slots=True)
 class DataStream:
-    """One of the run's streams, which this site is to read from its beginning to its end.
+    """A shard of an iterable dataset, which this site should read from beginning to end.
 
     ```python
     for stream in learner.streams(256):
@@ -145,7 +150,7 @@ class DataStream:
             learner.step(tokens=...)
     ```
 
-    If a site dies, another reads its stream again. So use many more streams than sites.
+    If a site dies, another site reads its stream again. So use many more streams than sites.
     """
 
     index: int
@@ -154,7 +159,9 @@ class DataStream:
     _should_continue: Callable[[], bool]
 
     def read(self, source: Iterable[Any]) -> Iterator[Any]:
-        """Yield items until the stream or the run ends. Each of n processes takes every n-th."""
+        """Yield items from `source` until it or the run ends. If the site has n data-parallel
+        processes, each gets every n-th item.
+        """
         items, num_groups = iter(source), self._group.num_groups
         turn = list(islice(items, num_groups))
         if len(turn) < num_groups:
@@ -167,10 +174,11 @@ class DataStream:
 def loader_options(
     data: Any, batch_size: int, options: Mapping[str, Any], seed: int
 ) -> tuple[Any, int, dict[str, Any]]:
-    """For `learner.batches`: the data set, the batch size, and the options of its DataLoader.
+    """Check the arguments of `learner.batches`. Returns the dataset, the batch size, and the
+    options for its DataLoader.
 
-    If `data` is a DataLoader, its options are reused, except for those that affect the item order.
-    `seed` seeds the workers.
+    If `data` is a DataLoader, its options are reused, except for those that affect the order of the
+    samples. `seed` seeds the workers.
     """
     chosen = {key: value for key, value in options.items() if value is not None}
     for key in _ORDER_OPTIONS:

@@ -25,7 +25,7 @@ class DeviceScalars:
 
     def __init__(self) -> None:
         self._pending: deque[tuple[dict[str, Scalar], Event | None]] = deque()
-        """Each group, and the event that marks its arrival in host memory."""
+        """Each group, and the GPU event that completes when it has arrived in host memory."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -47,7 +47,7 @@ class DeviceScalars:
         self._pending.append((taken, ready))
 
     def take(self) -> list[dict[str, float]]:
-        """The groups that have arrived, oldest first."""
+        """Remove and return the groups that have arrived, oldest first. This never waits."""
         found = []
         while self._pending and has_passed(self._pending[0][1]):
             group, _ = self._pending.popleft()
@@ -55,7 +55,7 @@ class DeviceScalars:
         return found
 
     def wait_and_take(self) -> list[dict[str, float]]:
-        """All groups. Waits for the device."""
+        """Wait for the device, then remove and return all groups."""
         for _, ready in self._pending:
             if ready is not None:
                 ready.synchronize()

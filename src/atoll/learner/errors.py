@@ -19,7 +19,7 @@ class DriverDiedError(LinkError):
 
 
 class LearnerOverError(LinkError):
-    """This learner can't continue."""
+    """This learner can't continue training. The message says why."""
 
     retryable = False
 
@@ -33,9 +33,11 @@ class JoinError(LinkError):
 
 
 def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
-    """Raise JoinError without Atoll's own stack frames: the message is all that users need.
+    """Decorate a public function so that a JoinError hides Atoll's own stack frames: the message is
+    all that users need.
 
-    `atoll run` is told too, because a launcher would lose the exit code.
+    The error is also reported to `atoll run`, because a launcher in between, such as torchrun,
+    would lose the exit code.
     """
 
     @wraps(function)
@@ -55,7 +57,7 @@ def short_traceback(function: Callable[P, T]) -> Callable[P, T]:
 
 
 class OptimizerError(JoinError):
-    """This optimizer would undo the merges."""
+    """The optimizer can't be used in a run, such as one that would overwrite the merged weights."""
 
 
 class DataError(LinkError, ValueError):

@@ -1,7 +1,8 @@
-"""Follows a run without taking part: downloads the merged model, for evaluation and export.
+"""Downloads a run's merged model without taking part in the run, for evaluation and export.
 
-A follower uses an observer's pass, so it can't change anything. `poll` blocks until it has
-the newest versions, or times out. Every version is checked against its digest.
+A follower uses a read-only pass (the credential in an invite), so it can't change anything. `poll`
+blocks until it has the newest versions, or times out. Every version is checked against its digest.
+A model is divided into fragments, and each fragment is stored as several files, called tiles.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ Take = Callable[[Tile, Tensor], None]
 
 
 class Follower(AbstractContextManager["Follower"]):
-    """The newest downloaded version of each fragment. Created by `follow_run`."""
+    """Holds the newest downloaded version of each fragment. Created by `follow_run`."""
 
     def __init__(self, transport: Transport, layout: Layout):
         self.layout = layout
@@ -70,7 +71,9 @@ class Follower(AbstractContextManager["Follower"]):
                 self._held[fragment] = download(None, at_least)
 
     def _check_run(self) -> None:
-        """A syncer checks our pass. In a store, another run may have taken this one's place."""
+        """Raise if the store now holds another run. A syncer needs no such check, because it would
+        reject this run's pass.
+        """
         try:
             if isinstance(self._transport, StoreTransport):
                 check_run(self._transport.store(), self._transport.endpoint.run_id)
@@ -80,7 +83,7 @@ class Follower(AbstractContextManager["Follower"]):
             raise LinkBrokenError(str(error)) from error
 
     def chain(self, fragment: int, timeout_s: float) -> Chain:
-        """The files of a fragment's newest version."""
+        """Look up which files make up a fragment's newest version."""
         return _with_retries(
             partial(self._transport.chain, self._connection, fragment, -1, NEWEST), timeout_s
         )
@@ -94,8 +97,9 @@ class Follower(AbstractContextManager["Follower"]):
         timeout_s: float,
         bf16_names: Container[str] = (),
     ) -> None:
-        """Download some tiles without keeping them. `take` gets each one's values, in any thread.
-        The tensors in `bf16_names` may arrive rounded. Raises LinkError or TileDamaged.
+        """Download the tiles with these `numbers`, without keeping them. `take` is called with each
+        tile and its values, from any thread. The tensors in `bf16_names` may arrive rounded to
+        bf16. Raises LinkError or TileDamaged.
         """
         transport, tiles = self._transport, self.layout.tiles[fragment]
 
@@ -131,6 +135,7 @@ class Follower(AbstractContextManager["Follower"]):
 
 
 def _with_retries(work: Callable[[], T], timeout_s: float) -> T:
+    """Call `work`, and retry after temporary errors for up to `timeout_s`."""
     until_s = time.monotonic() + timeout_s
     while True:
         try:
@@ -147,10 +152,11 @@ def follow_run(
     files: Blobs | None = None,
     layout: Layout | None = None,
 ) -> Follower:
-    """A follower for the run in this invite. Raises LinkError with the address and reason.
+    """Return a follower for the run in this invite. Raises LinkError with the address and reason.
 
-    It reads the run's store if the invite names one, or if its `files` are given. That needs no
-    syncer, and a read-only key is enough. With a `layout`, the log is only read when it is needed.
+    It reads the run's store directly if the invite names one, or if the store is given as `files`.
+    That needs no syncer, and a read-only key is enough. If `layout` is given, it isn't read from
+    the store's log.
     """
     endpoint = endpoint_of(invite.watch_only())
     if invite.store or files is not None:

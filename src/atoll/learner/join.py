@@ -1,8 +1,12 @@
 """`join`: creates a learner and loads the run's current parameters into its model.
 
-`join` may wait for the syncer, and logs why. If a learner has several processes, all of them call
-`join`, and the first talks to the syncer. If one of them fails, all raise the same error within
-seconds.
+`join_with` has the steps in order, and is also what `Site.join` calls. It may wait for the syncer,
+and logs why.
+
+If a learner has several processes, all of them call `join`, and only rank 0 talks to the syncer.
+Whatever can fail in just one process runs inside `ranks.agreed(...)`, so that all processes raise
+the same error within seconds. A *layout* lists the model's tensors, and how they are divided into
+fragments. It has to be the same at every site.
 """
 
 from __future__ import annotations
@@ -95,8 +99,9 @@ NOT_LONGER = (
 )
 log = logging.getLogger("atoll.learner")
 _joined = WeakKeyDictionary[LearnerRuntime, set[object]]()
-"""Each learner's claims: its name in its run, and the addresses of its parameters. Two learners in
-one process can't share any of these."""
+"""For each learner in this process: its name in its run, and the addresses of its parameters. Two
+open learners can't share any of these.
+"""
 
 
 @short_traceback
@@ -121,8 +126,9 @@ def join(
     tensors to merge, if they aren't simply the model's parameters. `tokenizer` is included when the
     model is exported. Raises `JoinError` if joining fails.
 
-    The sites only share the run's steps, with whole batches. To have your batch, your data and
-    your length divided, state them with `attach`, or with a `Site`.
+    With `join`, each site keeps its full batch size, and the sites only share the run's total
+    number of steps. To have Atoll divide your batch, your dataset and your training length among
+    the sites, use `attach` or a `Site` instead.
 
     This reseeds Python, NumPy and torch, so that learners running the same script draw different
     batches. To use your own seed, set it after joining. A DataLoader with its own generator should
@@ -202,7 +208,9 @@ def join_with(
 
 @short_traceback
 def terms_of(invite: str | Path | Invite, name: str, options: SiteOptions) -> RunTerms:
-    """The run's settings. All of a site's processes call this together. Raises JoinError."""
+    """Ask the syncer for the run's settings, without joining. All of a site's processes call this
+    together. Raises JoinError.
+    """
     _show_log()
     invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
     ranks = _connect_ranks(options)
@@ -218,7 +226,7 @@ def terms_of(invite: str | Path | Invite, name: str, options: SiteOptions) -> Ru
 
 
 def invite_or_default(invite: str | Path | Invite) -> str | Path | Invite:
-    """The given invite, or else that of the environment. Raises JoinError."""
+    """Return `invite`, or else the value of `ATOLL_INVITE`. Raises JoinError if both are empty."""
     invite = invite or os.environ.get(site.INVITE, "")
     if not invite:
         raise JoinError(f"which run? Pass invite=..., set {site.INVITE}, or use `atoll run`")
@@ -290,7 +298,7 @@ def _hook_optimizers(
 
 
 def _enter(learner: LearnerRuntime, channel: Channel, run: _Run, limit_s: float) -> None:
-    """Wait until the model has every fragment. Raises JoinError."""
+    """Enter the run, and wait until the model has every fragment. Raises JoinError."""
     why = learner.enter_run(limit_s)
     if not why:
         return
@@ -335,8 +343,11 @@ def _has_merged(ranks: Ranks | Alone, driver: LearnerDriver | None) -> bool:
 def _start_optimizers(
     ranks: Ranks | Alone, local: LocalModel, scaled: Sequence[ScaledSteps], is_under_way: bool
 ) -> str:
-    """Warm up optimizers that have lost their state, and return a sentence for the log. Atoll
-    doesn't save that state, but a trainer's own checkpoint may (docs/decisions/islands.md).
+    """Warm up the learning rate if the optimizers start without state in a run that is under way.
+    Returns a sentence for the log.
+
+    Atoll doesn't save optimizer state, but a trainer's own checkpoint may
+    (docs/decisions/islands.md).
     """
     if any(ranks.exchange(has_state(local.optimizers))):
         return "the optimizer keeps its current state"
@@ -348,7 +359,7 @@ def _start_optimizers(
 
 
 def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "") -> Endpoint:
-    """The route to the syncer, for the learner called `name`. Raises JoinError."""
+    """Work out from the invite how the learner `name` reaches the syncer. Raises JoinError."""
     try:
         found = invite if isinstance(invite, Invite) else find_invite(invite, options.join_s)
         return replace(endpoint_of(found), learner=name)
@@ -371,7 +382,9 @@ class LocalModel:
     """The DeepSpeed engine, if its optimizer trains a copy of the weights."""
 
     def inside_deepspeed(self) -> LocalModel:
-        """If DeepSpeed trains this model: its engine's model and optimizer instead of the given."""
+        """Return a copy that has the module inside a DeepSpeed engine as its model. If the engine
+        trains its own copy of the weights, its optimizer also replaces the given ones.
+        """
         engine, model = engine_of(self.merged().values()), self.model
         if type(model).__name__ == "DeepSpeedEngine":
             model = model.module  # type: ignore[assignment,union-attr]
@@ -404,8 +417,8 @@ class LocalModel:
         return tensors_of(self.model)
 
     def layout(self, terms: RunTerms, embeddings: Sequence[str]) -> Layout:
-        """The layout of the whole model, even if only part of it is in this process. The digests
-        of frozen tensors are still blank.
+        """The layout of the whole model, even if this process only has a shard. The digests of
+        frozen tensors are left blank.
         """
         if self.params is not None:
             return Layout.from_tensors(self.params, terms.protocol.P, embeddings)
@@ -417,7 +430,9 @@ class LocalModel:
 def unwrapped(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
 ) -> Sequence[torch.optim.Optimizer]:
-    """The optimizers as a sequence, without library wrappers."""
+    """Return the optimizers as a sequence, without wrappers such as accelerate's and
+    Lightning's.
+    """
     if optimizer is None:
         return ()
     found = []
@@ -466,7 +481,7 @@ def _check_setup(local: LocalModel, name: str, num_processes: int) -> str:
 
 
 def _host_name() -> str:
-    """The default name of a learner."""
+    """The hostname, made into a valid name. It is the default name of a learner."""
     return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:LONGEST_NAME] or "learner"
 
 
@@ -558,7 +573,9 @@ def _agree_on_run(
 
 
 def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
-    """The digests of the frozen tensors. A base model is large, so the processes take turns."""
+    """Compute the digests of the frozen tensors. A base model is large, so the processes divide the
+    tensors among themselves.
+    """
 
     def own_digests() -> dict[str, str]:
         own = {}
@@ -586,7 +603,7 @@ def _contact(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
 def _cannot_join(
     run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
 ) -> JoinError:
-    """The error to raise. It names the run, the address and the fix, if known."""
+    """Build the JoinError to raise. It names the run, the address and the fix, if known."""
     # The message of a broken link already has the address.
     at = "" if endpoint is None or isinstance(why, LinkBrokenError) else f" at {endpoint}"
     if isinstance(why, Exception):
@@ -619,8 +636,9 @@ def _were_replaced(own_norms: Mapping[str, Tensor], weights: Weights) -> bool:
 
 
 def _start_of(ranks: Ranks | Alone, local: LocalModel, run: _Run, weights: Weights) -> Start:
-    """Whether this site's own weights are new or pretrained. On a slow link, the syncer only sees
-    version 0 after much of the training.
+    """Decide whether this site's weights are freshly initialised or pretrained. The syncer can't
+    wait to see for itself: on a slow link, the initial weights only arrive after much of the
+    training.
     """
     varied = set().union(*ranks.exchange(sorted(varied_among(weights))))
     if run.terms.start == "auto" and was_loaded_by_name(local.model):
@@ -636,7 +654,9 @@ def _make_processes(
     options: SiteOptions,
     plan: Plan | None,
 ) -> OneProcess | Together:
-    """Create the object that does the driver's operations in this process."""
+    """Create the object that copies and installs fragments in this process. On rank 0, also create
+    the driver, and queue its request to join.
+    """
     channel = Channel()
     folder = None
     if options.checkpoint is not None:
@@ -662,7 +682,8 @@ def _make_processes(
         training = kind_of_training(start, local.optimizers, plan, is_reinforcement)
         driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
         driver.newest.update(saved)
-        # Under `atoll up`, a site may only be late. Whoever starts one by hand wants to go on.
+        # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because the
+        # site may only be starting late.
         driver.tell(JoinAsked(process, plan, not saved, training, resumes=not site.is_under_up()))
     if isinstance(ranks, Alone):
         assert driver is not None, "the first process talks to the syncer"
@@ -698,7 +719,7 @@ def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> Da
 
 
 def _seed_the_process(who: Membership, incarnation: int) -> None:
-    """Reseed torch, Python and NumPy, differently for each life.
+    """Reseed torch, Python and NumPy, differently for each site and each time that it joins.
 
     Scripts usually have the same seed at every site. Without this, all learners would draw the same
     batches, and a restarted learner would repeat its earlier batches.
@@ -712,8 +733,10 @@ def _seed_the_process(who: Membership, incarnation: int) -> None:
 
 
 def forget_common_seed() -> None:
-    """If the script has no seed of its own, let its processes draw differently again, as they would
-    without `atoll run`. That had seeded them all alike, so that the sites get the same data.
+    """Reseed randomly if the script has set no seed of its own.
+
+    `atoll run` starts all processes with the same seed, so that every site prepares the same
+    dataset. After this call they draw different numbers again, as they would without Atoll.
     """
     if str(torch.initial_seed()) == os.environ.get(site.SEED):
         torch.manual_seed(secrets.randbits(63))

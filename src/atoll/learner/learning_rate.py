@@ -1,4 +1,4 @@
-"""Learning rates that follow the run's progress rather than this process's step count.
+"""Learning-rate schedules that follow the run's progress rather than this process's step count.
 
 This way a restarted learner picks up the schedule at the run's current point.
 """
@@ -18,7 +18,7 @@ from atoll.learner.patching import wrap
 from atoll.learner.runtime import LearnerRuntime
 
 COUNTERS = ("last_epoch", "last_batch_iteration")
-"""Where the schedulers of torch and of DeepSpeed count their steps."""
+"""The attributes in which the schedulers of torch and of DeepSpeed count their steps."""
 log = logging.getLogger("atoll.learner")
 _current: list[weakref.ReferenceType[LearnerRuntime]] = []
 """The most recent learner to join in this process. Schedules may be created before it exists."""
@@ -55,8 +55,8 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> bool:
     """Make an existing scheduler, built for `num_steps` steps, follow the run's progress.
 
     A `LambdaLR`, which is what most libraries use, follows exactly. Other schedulers can only go
-    forward, so after a rollback they wait for the run. Returns whether it follows: one that doesn't
-    count steps, such as `ReduceLROnPlateau`, is left unchanged.
+    forward, so after a rollback they wait for the run to catch up. Returns False, and leaves the
+    scheduler unchanged, if it doesn't count steps, like `ReduceLROnPlateau`.
     """
     scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate wraps it
     if isinstance(scheduler, ReduceLROnPlateau):

@@ -1,9 +1,11 @@
 """Lets a learner leave after a signal, such as SIGTERM before a spot machine is reclaimed.
 
-The handler only takes note. From then on `step()` returns False, and `close` sends the remaining
-work. Nobody tells us how long the notice is, so the learner doesn't hurry: if it is killed first,
-the work that it has sent is still merged. A second signal ends the process immediately, except
-under `atoll run`. Other loops have to opt in with `leave_on`.
+The handler only sets a flag. From then on `step()` returns False, and `close` sends the remaining
+work. The time until the machine stops is unknown, so the learner leaves as usual: if it is killed
+first, the work that it has already sent is still merged.
+
+Under `atoll run`, SIGTERM is always handled. Otherwise a script opts in with
+`SiteOptions.leave_on`, and a second signal ends the process immediately.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class LeaveSignal:
         self._old_handlers: dict[signal.Signals, object] = {}
 
     def listen(self, signals: Sequence[signal.Signals]) -> None:
-        """Handle these signals."""
+        """Install a handler for each of these signals."""
         for number in signals:
             self._old_handlers[number] = signal.signal(number, self._on_signal)
 

@@ -1,7 +1,8 @@
-"""Collects what transformers, PEFT, diffusers or sentence-transformers needs, except the weights.
+"""Collects the config and tokenizer files that an exported model needs besides its weights.
 
-No library is imported unless the model uses it. A model that none of them could load completely
-has no files, so that its export doesn't look like one of theirs.
+`join` sends them to the syncer, so that transformers, PEFT, diffusers or sentence-transformers can
+load what `atoll export` writes. No library is imported unless the model uses it. A model that none
+of them could load completely gets no files, so that its export doesn't look like one of theirs.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ log = logging.getLogger("atoll.learner")
 def files_of(
     model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any = None
 ) -> ModelFiles:
-    """What an export needs besides the weights.
+    """Collect what an export needs besides the weights. Failures only cause a warning.
 
     `tensors` are the tensors to merge, under the names that the run uses.
     """
@@ -54,7 +55,9 @@ def files_of(
 
 @contextmanager
 def _optional(what: str) -> Iterator[None]:
-    """Training needs none of these files, so nothing that goes wrong with them may stop it."""
+    """Turn any error in this block into a warning that the export will lack `what`. Training
+    doesn't need these files.
+    """
     try:
         yield
     except Exception as error:  # noqa: BLE001  # the edge of other libraries, which raise anything
@@ -64,7 +67,7 @@ def _optional(what: str) -> Iterator[None]:
 def _library_files(
     model: nn.Module | None, tensors: Mapping[str, Tensor], tokenizer: Any
 ) -> ModelFiles:
-    """What `from_pretrained` needs. Empty for other kinds of model."""
+    """Collect the files that `from_pretrained` needs. There are none for other kinds of model."""
     modules = modules_of(model)
     for module in modules:
         files = getattr(module, "model_files", None)
@@ -115,7 +118,9 @@ def _saved_names(
 
 
 def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
-    """The files that a syncer will take. It would turn away a site that sends any other."""
+    """Drop the files that are too large or invalid. The syncer would refuse a site that sent
+    them.
+    """
     accepted: dict[str, str] = {}
     room_bytes = MODEL_FILES_BYTES * 3 // 4  # the rest is for the names of tensors
     for name in sorted(texts, key=lambda name: len(texts[name]))[:MAX_FILES]:
@@ -130,7 +135,9 @@ def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def _save_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
-    """Save a transformers or PEFT model's settings. Returns the tensors as they would be saved."""
+    """Write the config files of a transformers or PEFT model to `out`. Returns the state dict that
+    the library would save.
+    """
     stored = dict(model.state_dict(keep_vars=True))
     if hasattr(model, "peft_config"):
         from peft import get_peft_model_state_dict
@@ -154,7 +161,9 @@ def _save_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
 
 
 def _save_diffusers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
-    """The same for diffusers. A pipeline finds its LoRA under the name of the part that has it."""
+    """Write the config files of a diffusers model to `out`. Returns the state dict that the library
+    would save. A LoRA's names start with "unet" or "transformer", as a pipeline expects.
+    """
     stored = dict(model.state_dict(keep_vars=True))
     (out / "config.json").write_text(model.to_json_string(), encoding="utf-8")
     if not hasattr(model, "peft_config"):
@@ -169,8 +178,8 @@ def _save_diffusers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
 
 
 def _save_sentence_layers(model: Any, out: Path) -> dict[str, Mapping[str, Tensor]]:
-    """Save the settings of a sentence-transformers model, whose own `save` would also write all
-    weights. Returns the tensors of each layer after the transformer, by folder.
+    """Write the config files of a sentence-transformers model to `out`. Its own `save` would also
+    write all weights. Returns the state dict of each layer, by subfolder.
     """
     layers = []
     stored: dict[str, Mapping[str, Tensor]] = {}
@@ -209,7 +218,7 @@ def _is_diffusers_model(module: nn.Module) -> bool:
 
 
 def _is_sentence_model(module: nn.Module) -> bool:
-    """Whether it is a transformer followed by layers that sentence-transformers itself has."""
+    """Whether this is a transformer followed only by built-in layers of sentence-transformers."""
     if not isinstance(module, nn.Sequential) or not hasattr(next(iter(module), None), "auto_model"):
         return False
     return all(is_sentence_layer(_class_of(layer)) for layer in module)
@@ -220,6 +229,7 @@ def _class_of(module: nn.Module) -> str:
 
 
 def _is_a(module: nn.Module, name: str) -> bool:
+    """Like `isinstance`, but by class name, so that the library needn't be imported."""
     return any(kind.__name__ == name for kind in type(module).__mro__)
 
 
@@ -235,6 +245,6 @@ def was_loaded_by_name(model: nn.Module | None) -> bool:
     for part in modules_of(model):
         name = vars(part).get("name_or_path")
         if name and not Path(name).exists():
-            # A model that was only built from a named config has the name too, but not this mark.
+            # A model that was only built from a named config has the name too, but not this flag.
             return any(hasattr(parameter, "_is_hf_initialized") for parameter in part.parameters())
     return False

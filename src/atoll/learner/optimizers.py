@@ -21,7 +21,9 @@ from atoll.learner.errors import OptimizerError
 from atoll.tensors.describe import local_shard
 
 CHECK_AFTER = (1, 32)
-"""When to check. Most state exists after the first step, but Lookahead's takes about five steps."""
+"""The steps after which to look for copies. Most state exists after the first step, but Lookahead's
+takes about five steps.
+"""
 NEAR = 0.5
 """State this close to the parameters, relative to their norm, counts as a copy. Real copies stay
 below 0.3 for a long time; moments are at 0.9 or above.
@@ -31,7 +33,7 @@ HARMLESS = ("ax", "p0", "momentum_buffer", "exp_avg")
 average can be close to the parameters if weight decay is large, or if the loss is the square of the
 parameters."""
 NUM_TENSORS, VALUES_PER_TENSOR = 8, 64
-"""A sample is enough, because such optimizers copy every parameter."""
+"""How much to compare. A few values are enough, because such optimizers copy every parameter."""
 log = logging.getLogger("atoll.learner")
 
 
@@ -112,6 +114,7 @@ class CopySearch:
         self._raise_if_close(self._distances.wait_and_take())
 
     def _measure(self) -> None:
+        """Start computing how far each kind of state is from the parameters, without waiting."""
         for optimizer in self._optimizers:
             what = f"{type(optimizer).__name__} keeps copies of the parameters"
             found = {
@@ -133,7 +136,9 @@ class CopySearch:
 
 @torch.no_grad()
 def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
-    """The relative distance of each kind of state from the parameters, for a sample of values."""
+    """For each key in the optimizer's state, its relative distance from the parameters. Only a few
+    values of a few tensors are compared.
+    """
     pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}
     trained = (
         parameter for parameter in parameters_of(optimizer) if optimizer.state.get(parameter)

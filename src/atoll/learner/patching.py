@@ -1,7 +1,9 @@
-"""The two ways of getting into other people's code. Both leave as few traces as possible.
+"""Helpers for patching other libraries and hooking into models, with as few side effects as
+possible.
 
-Libraries inspect each other: unsloth builds a method from the signature and the docstring of
-`push_to_hub`. And scripts pickle their models, to load them later without Atoll.
+`wrap` keeps a function's signature and docstring, because libraries inspect each other: unsloth
+builds a method from those of `push_to_hub`. `not_copied` keeps Atoll's hooks out of pickled models,
+because scripts load those later without Atoll.
 """
 
 from __future__ import annotations
@@ -16,10 +18,12 @@ if TYPE_CHECKING:
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function of a module, class or object by `wrapper(own, ...)`, where `own` is the
-    replaced function. It keeps its name, signature and docstring.
+    """Replace the function `name` of a module, class or object, so that calls go to
+    `wrapper(original, *args, **kwargs)`. The new function keeps the original's name, signature and
+    docstring.
 
-    A Trainer may train twice, so this takes the place of an earlier wrapper of Atoll's.
+    Wrapping the same function again replaces the earlier wrapper, so it is safe when a Trainer
+    trains twice.
     """
     own = getattr(owner, name)
 
@@ -32,11 +36,11 @@ def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def not_copied(handle: RemovableHandle) -> RemovableHandle:
-    """Leave this hook out when its module is copied or pickled.
+    """Leave this hook out when its module is copied or pickled. Returns `handle`.
 
-    A module keeps its hooks in dictionaries, to which the script's own handles refer too. So we
-    don't replace those, but tell each one how to copy itself: `pickle` and `copy` both ask the
-    object's `__reduce_ex__`.
+    A module keeps its hooks in dictionaries, which the script's own handles also refer to. So
+    instead of replacing those dictionaries, this gives each a `__reduce_ex__`, which both `pickle`
+    and `copy` call.
     """
     for reference in (handle.hooks_dict_ref, *handle.extra_dict_ref):
         hooks = reference()

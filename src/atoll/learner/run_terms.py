@@ -1,8 +1,9 @@
-"""Before joining: gets the run's settings from the syncer, and sends or compares the layout.
+"""Before joining: gets the run's settings from the syncer, and sends or compares the model's layout
+(its tensors, and how they are divided into fragments).
 
 These requests block the thread that called `join`, until its deadline. Temporary errors are retried
-with backoff; all others are raised immediately. Unknown settings are ignored: a version whose
-settings matter has a new `PROTOCOL`.
+with backoff; all others are raised immediately. Unknown settings are ignored, because a release
+that adds an essential setting also changes `PROTOCOL`.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ class RunTerms:
     tile_numel: int = TILE_NUMEL
     seed: Count = 0
     dataset_items: Count = 0
-    """The rows or streams that the run file names; 0 if the sites bring their own."""
+    """How many samples or streams the run file says that the sites share; 0 if it doesn't say."""
     has_own_data: bool = False
     """Whether the run file says that no two sites read the same data."""
     conventions: dict[str, str] | None = None
@@ -153,24 +154,28 @@ class RunTerms:
     """The fingerprint of the run's layout; empty until a learner has sent one."""
     start: StartSetting = "auto"
     done_before: float = 0.0
-    """Above 0 if version 0 is the model of an earlier run. See `RunSettings`."""
+    """Above 0 if this run starts from the model of an earlier run. See `RunSettings`."""
     is_factor_fixed: bool = False
-    """Whether the run file sets the factor for the learning rate. Then it has no ceiling."""
+    """Whether the run file sets the learning-rate factor. If so, no ceiling applies
+    (`scaled_steps.py`).
+    """
     divide_batch: bool = True
     has_length: bool = True
     """Whether the run file has a budget. Otherwise the sites' jobs set the length."""
     is_guest: bool = False
     checksum_key: str = field(default="", repr=False)
-    """Only trusted sites get it."""
+    """The secret for checksums of the model's inputs (`adapter/inputs.py`). Empty for guests."""
     job: JobSettings = field(default_factory=JobSettings)
 
     @property
     def rules(self) -> RunRules:
-        """What a site's assignment depends on."""
+        """The settings that `assign` needs."""
         return RunRules(self.protocol.M, self.divide_batch, self.has_length, self.is_guest)
 
     def for_model(self, numel: int) -> RunTerms:
-        """With the P for a model of this size, unless the run's layout has settled that."""
+        """Return these settings with the number of fragments, P, chosen for a model of `numel`
+        values. If the run already has a layout, P is fixed.
+        """
         return self if self.layout else replace(self, protocol=self.protocol.for_model(numel))
 
 

@@ -3,10 +3,14 @@
 Users see it through `Learner` (`learner.py`), whose docstrings describe the members that both
 classes have. Atoll's own code, such as `Site` and the data loaders, uses the runtime directly.
 
-The loop calls `step()` after each optimizer step. `step()` copies and installs the fragments that
-the driver (`driver.py`, a background thread) has asked for, reports back, and returns. It never
-waits for the network, the syncer, another learner or the GPU, until this site has no more data to
-train on.
+The loop calls `step()` after each optimizer step. That moment between two steps is a *boundary*.
+There, `step()` copies the fragments (parts of the model) that are due for a merge, installs merged
+ones, and reports to the driver (`driver.py`), the thread that talks to the syncer. It never waits
+for the network, the syncer, another learner or the GPU, until this site has no more data to train
+on.
+
+`site.tell` and `site.report` inform the supervisor (`atoll run`), which decides whether to restart
+this process. *Version 0* is the run's initial model.
 """
 
 from __future__ import annotations
@@ -66,13 +70,13 @@ from atoll.learner.spot_checks import SpotChecks
 STEP_TIME_WEIGHT = 0.2
 """Weight of the latest step in the moving average of the step time."""
 TRAINED_STEPS = 10
-"""A site that crashes before this step will probably do so at every start
-(`launcher/node/restarts.py`).
+"""Steps after which the supervisor is told that training works. A site that crashes earlier will
+probably do so at every start (`launcher/node/restarts.py`).
 """
 RUNNING_TOTAL_STEPS = 6
 """After this many steps we can tell whether the loop passes a running total as `tokens`."""
 PRINT_CHANGES_EVERY = 16
-"""How often to check whether the run has changed this site's rate or slice."""
+"""Steps between two checks for changes to print, such as a new learning-rate factor."""
 VERSION_0_POLL_S = 0.5
 VERSION_0_OUTAGE_S = 300.0
 """A loop that has ended stops waiting for version 0 if the syncer is away for this long."""
@@ -86,7 +90,7 @@ NOT_TRAINED = (
 )
 
 PEER_IS_GONE = re.compile(r"^Dist\w*Error|gloo|NCCL")
-"""What the other processes of a site raise when one has been killed."""
+"""Matches the errors that a site's other processes raise when one process has been killed."""
 OTHER_SIZE = (
     "the run shares %d items, but this data has %d: this site reads all of it, in its own order. "
     "To divide it among the sites, set dataset_items or num_streams in [run] to that number"
@@ -95,10 +99,10 @@ log = logging.getLogger("atoll.learner")
 
 
 class Removable(Protocol):
-    """Something that can be undone, such as one of torch's hooks."""
+    """A hook's handle, or anything else that can be undone."""
 
     def remove(self) -> None:
-        """Undo it."""
+        """Remove the hook."""
 
 
 @dataclass(slots=True)
@@ -110,18 +114,24 @@ class Counters:
     metrics: Mapping[str, Scalar] = field(default_factory=dict)
     """Metrics for display: the latest loss and the values passed to `show`."""
     step_s: float = 0.0
+    """The moving average of the step time."""
     stepped_s: float = 0.0
+    """When the last step ended, shifted by the length of any pauses since; 0 before the first
+    step.
+    """
     skipped: int = 0
-    """How many steps in a row weren't applied."""
+    """How many steps in a row the loop has reported with `applied=False`."""
     merged: int = 0
-    """How much of the run's budget has been merged, according to the latest news."""
+    """How much of the run's budget was merged when `progress` was last read."""
     budget: int = 0
+    """The run's budget when `progress` was last read."""
     progress: float = 0.0
+    """The last value of `progress`, which keeps it from decreasing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The learner's name, its run, and how long it may take to leave."""
+    """The facts about a learner that stay fixed while it is in the run."""
 
     name: str
     run: str
@@ -135,18 +145,20 @@ class Membership:
     """The highest learning rate to which `scaled` may raise the loop's; infinite if unlimited."""
 
     def seed(self, use: str) -> int:
-        """A seed that depends only on the run and on `use`."""
+        """Return a seed that is the same at every site. Each `use` gets a different one."""
         text = f"{self.terms.seed}/{self.run}/{use}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def own_seed(self, use: str) -> int:
-        """The same for a site's own draws. They mustn't repeat those of a run that it continues."""
+        """Like `seed`, but different in a run that continues an earlier one, so that a site doesn't
+        repeat the random numbers that it drew there.
+        """
         done = self.terms.done_before
         return self.seed(f"{use}/{done}" if done else use)
 
 
 class LearnerRuntime:
-    """Counts the steps, exchanges fragments between steps, and leaves the run in good order."""
+    """Counts the steps, exchanges fragments between steps, and leaves the run in an orderly way."""
 
     def __init__(
         self,
@@ -167,7 +179,9 @@ class LearnerRuntime:
         """Metrics to report with the next step."""
         self._first_tokens: list[int] = []
         self._leased: SharedSamples | None = None
-        """None unless the loop reads leases."""
+        """The source of this site's leased samples; None unless the loop reads leases
+        (`data.py`).
+        """
         self._refused_metrics: set[str] = set()
         self._num_forks = forks.num_forks
         self._has_final_model = False
@@ -183,7 +197,9 @@ class LearnerRuntime:
         self.is_closed = False
         """Whether the learner has left the run."""
         self.is_in_block = False
-        """True if the learner is used in a `with` block, which lets the script outlive the loop."""
+        """True if the script uses the learner in a `with` block, so it can continue after the
+        loop.
+        """
         self.hooks = list(hooks)
         """Hooks on the model and its optimizer, removed when the learner closes."""
         self.optimizers = optimizers
@@ -191,18 +207,17 @@ class LearnerRuntime:
         self._has_trained = False
         self._printed_changes: list[str] = []
         self.has_read_assignment = False
-        """Whether anybody has asked for `assignment`, without which a loop can't follow it."""
+        """Whether the script has read `Learner.assignment`. If not, its loop can't be following
+        it.
+        """
         self.received = Received()
-        """What the model has received, if a `Site` observes that."""
+        """Counts and checksums of the model's inputs. A `Site` updates this at each step."""
 
     # ------------------------------------------------------------ the loop
 
     def step(self, *, tokens: Scalar, loss: Scalar | None = None, applied: bool = True) -> bool:
-        """Report a step. Call this after each optimizer step, and end the loop if it returns False.
-
-        `tokens` is this step's token count, including all micro-batches. Pass `applied=False` if
-        AMP skipped the step. Tokens and loss can be GPU tensors. This never waits for the network,
-        except for the final model once the run's data is trained.
+        """Count a step and handle the boundary after it. Returns whether the loop should
+        continue.
         """
         self._channel.check()
         if self.is_closed:
@@ -225,7 +240,9 @@ class LearnerRuntime:
         return self.should_continue()
 
     def _print_changes(self) -> None:
-        """Print what Atoll changes, and later what is new. Trainers often hide the log."""
+        """Print how Atoll changes this training, such as its batch size and learning rate. Each
+        line is printed when it is new. This uses stderr, because trainers often hide the log.
+        """
         who = self._who
         own = SiteChanges(who.plan, self._channel.progress, who.terms.protocol.M, self.received)
         lines = lines_of({self.name: own})
@@ -235,10 +252,8 @@ class LearnerRuntime:
             print(f"atoll: {HEADING}:", *new, sep="\n", file=sys.stderr, flush=True)
 
     def show(self, **metrics: Scalar) -> None:
-        """Show your own metrics on the run's page and in `atoll watch --json`.
-
-        Call this before `step`. You can show up to 32 metrics, including the loss. The values can
-        be GPU tensors. With several processes, only rank 0's values are shown.
+        """Queue metrics for the next step's report. Warns once about each one that can't be
+        shown.
         """
         known = {*self._counters.metrics, *self._next_metrics, "loss"}
         for given, value in metrics.items():
@@ -258,7 +273,9 @@ class LearnerRuntime:
                 log.warning("%s: can't show the metric %r: %s", self.name, name, why)
 
     def should_continue(self) -> bool:
-        """Whether the loop should continue. Raises if the learner has failed."""
+        """Return whether the loop should continue. Raises if the learner has failed, and installs
+        the final model if the run has ended.
+        """
         channel = self._channel
         if channel.cause is None and channel.over is None:
             return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
@@ -277,8 +294,8 @@ class LearnerRuntime:
         return False
 
     def _wait_while_out_of_data(self) -> None:
-        """This site's part of the data is trained. Send the remaining work until the run is over,
-        or has more for it to do.
+        """This site has trained on all of its data. Keep sending its remaining work, until the run
+        is over or assigns it more data.
         """
         channel, began_s = self._channel, time.monotonic()
         self._add_arrived(self._scalars.wait_and_take())
@@ -296,7 +313,7 @@ class LearnerRuntime:
         channel, processes = self._channel, self._processes
         if not channel.progress.has_begun:
             log.info("%s: waiting until the initial weights are saved (Ctrl-C to skip)", self.name)
-        unreachable_s = 0.0  # counted in naps, so that all processes give up together
+        unreachable_s = 0.0  # counted in polls, so that all processes give up together
         while not (channel.progress.has_begun or channel.over or channel.cause):
             if processes.must_leave(self.notice.is_given) or unreachable_s > VERSION_0_OUTAGE_S:
                 return
@@ -304,8 +321,8 @@ class LearnerRuntime:
             unreachable_s = unreachable_s + VERSION_0_POLL_S if channel.trouble else 0.0
 
     def _await_final_model(self) -> None:
-        """If the run is over, install its final model, or raise. A loop that went on training
-        meanwhile could reach its own end, and save an old model as the result.
+        """If the run is over, wait for its final model and install it, or raise. A loop that kept
+        training meanwhile could reach its own end, and save an old model as the result.
         """
         is_over = self._channel.progress.is_over or self.has_ended
         if is_over and not self._has_final_model:
@@ -313,9 +330,8 @@ class LearnerRuntime:
             self.should_continue()
 
     def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:
-        """Declare that the tensors passed to `join` are copies of another framework's tensors.
-
-        `step` and `close` call `refresh` with the names of the copies that need updating.
+        """Set the callback that updates the merged tensors, if they are another framework's
+        copies.
         """
         self._model.refresh = refresh
 
@@ -335,13 +351,15 @@ class LearnerRuntime:
         )
 
     def _sending_s(self) -> float:
-        """How long the remaining work may take. It is up to a round, and may have to wait for the
-        previous one.
+        """How long sending the remaining work may take. That work is up to one round's worth, and
+        may have to wait for the previous round's.
         """
         return self._who.leave_s + 2 * self._channel.progress.sync_interval * self._counters.step_s
 
     def _leaving_s(self) -> float:
-        """How long it may take from a signal to the goodbye. Steps vary, so allow for one more."""
+        """How long leaving may take after a signal. Step times vary, so this allows for one extra
+        step.
+        """
         steps_s = (self._processes.steps_ahead + 1) * self._counters.step_s
         return steps_s + self._sending_s() + GOODBYE_S
 
@@ -381,10 +399,14 @@ class LearnerRuntime:
         self._add_arrived(self._scalars.take())
 
     def _add_arrived(self, groups: Iterable[dict[str, float]]) -> None:
+        """Record the steps whose numbers have arrived from the GPU."""
         for metrics in groups:
             self._add_step(metrics.pop(TOKENS), metrics)
 
     def _add_step(self, tokens: float, metrics: Mapping[str, Scalar]) -> None:
+        """Record one step's tokens and metrics. Raises ValueError for an implausible token
+        count.
+        """
         tokens = round(tokens)
         if tokens < 0 or not (tokens or self._counters.tokens):
             raise ValueError(
@@ -403,7 +425,11 @@ class LearnerRuntime:
     # ------------------------------------------------------------ data
 
     def shared_samples(self, num_samples: int, reserve: int) -> SharedSamples:
-        """The indices for this site, with `reserve` leased rows at hand if the run has any."""
+        """Return the source of sample indices for a dataset of this size.
+
+        If the run leases out this dataset, ask for enough leases to cover `reserve` samples, and
+        wait up to `FIRST_LEASE_S` for them. Otherwise the indices come in this site's own order.
+        """
         if self._leased is not None and self._leased.num_samples == num_samples:
             return self._leased
         run_order = EpochOrder(num_samples, self.run_seed)
@@ -420,15 +446,17 @@ class LearnerRuntime:
 
     @property
     def ignores_leases(self) -> bool:
-        """Whether the run hands out this site's rows, as its plan asks, but it has drawn none."""
+        """True if the run leases samples to this site because of its plan, but the loop hasn't
+        drawn any. The loop then isn't reading the loader that it gave to Atoll.
+        """
         has_leases = self._channel.progress.lease_items and not self._who.terms.dataset_items
         is_drawing = self._leased is not None and self._leased.is_used
-        # Of several processes, the first may be the only one that reads.
+        # With several processes, only rank 0 may be reading the loader, so only check there.
         return bool(has_leases) and not is_drawing and self._processes.driver is not None
 
     @property
     def repeated_items(self) -> int:
-        """How many items were repeated because no shared ones were available."""
+        """How many samples were repeated because no leased ones were available."""
         return self._leased.repeats if self._leased else 0
 
     def _wait_for(self, is_ready: Callable[[], bool], limit_s: float) -> None:
@@ -441,7 +469,7 @@ class LearnerRuntime:
 
     @contextmanager
     def busy(self, what: str) -> Iterator[None]:
-        """Announce a long pause, so that the run doesn't wait: `with learner.busy("saving"):`."""
+        """Tell the syncer that the loop takes no steps during this block, and why."""
         began_s, stepped_s = time.monotonic(), self._counters.stepped_s
         self._tell(ev.Busy(what or "busy"))
         self._is_busy = True
@@ -455,15 +483,7 @@ class LearnerRuntime:
 
     @contextmanager
     def merged(self, what: str = "evaluation") -> Iterator[None]:
-        """Use the merged model inside this `with` block, to evaluate or save it.
-
-        This learner's own latest work is set aside, and restored when the block ends. With
-        several processes, all of them must enter the block between the same two steps.
-
-        On slow links, the first merge may take hundreds of steps. Until every fragment has had one,
-        the block keeps this learner's own model. Otherwise early stopping would see no progress,
-        and save the untrained model.
-        """
+        """Swap the merged weights into the model during this block. See `Learner.merged`."""
         operations, run = self._processes.operations, self._channel.progress
         is_slow = not run.has_begun or run.sync_interval > self._who.terms.protocol.H
         is_untrained = min(operations.versions) == 0 and not run.is_over
@@ -475,20 +495,16 @@ class LearnerRuntime:
                 yield
 
     def keep_alive(self) -> None:
-        """Show that the loop is still working, during an evaluation or anything else without steps.
-
-        A site that shows no life for an hour is stopped. Under `attach` and with a trainer, every
-        forward pass calls this.
-        """
+        """Record a sign of life, so that a long pause isn't taken for a hang."""
         self._channel.signs_of_life += 1
 
     def keep_alive_by(self, count: Callable[[], int]) -> None:
-        """Take any change of this count as a call of `keep_alive`. Another thread reads it."""
+        """Treat any change of `count()` as a call of `keep_alive`. The driver's thread calls it."""
         self._channel.other_signs.append(count)
 
     @property
     def num_steps(self) -> int:
-        """The steps that this process has taken."""
+        """How many steps this process has taken since it joined."""
         return self._counters.step
 
     @property
@@ -499,12 +515,8 @@ class LearnerRuntime:
 
     @property
     def progress(self) -> float:
-        """The run's progress from 0 to 1, for learning-rate schedules.
-
-        It counts what all sites have trained. Only a rollback lowers it, or a run that grows
-        longer. Between two messages, this learner's own steps are added to both the work done and
-        the budget: after 600 of 1,000 steps and 50 more of its own, progress is 650 / 1,050. This
-        way it never reaches 1 before the run is over, even if the learner is disconnected.
+        """The run's progress from 0 to 1, including this learner's latest steps. See
+        `Learner.progress`.
         """
         run, counters = self._channel.progress, self._counters
         if run.budget > 0:
@@ -516,16 +528,12 @@ class LearnerRuntime:
         return counters.progress
 
     def read_assignment(self) -> Assignment:
-        """What this site does with the job that it has stated. Above all, its `accumulation`."""
+        """Return this site's assignment, and record that the script has asked for it."""
         self.has_read_assignment = True
         return (self._who.plan or Plan()).assignment
 
     def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
-        """The learning rate and Adam's beta1 for the next step, given the config's.
-
-        Atoll scales a torch optimizer by itself. Use this for any other, and name its kind in
-        `Job.optimizer`.
-        """
+        """Apply the run's current scaling to a learning rate and to Adam's beta1."""
         factor, power, limit, _ = self._channel.progress.scaling
         return scaled_rate(min(rate, limit), factor, self._who.rate_ceiling), beta1**power
 
@@ -542,7 +550,9 @@ class LearnerRuntime:
 
     @property
     def heard(self) -> RunProgress:
-        """What the run has told this site. All of its processes have the same between two steps."""
+        """The latest state of the run, as heard from the syncer. Between two steps, it is the same
+        in all of the site's processes.
+        """
         return self._channel.progress
 
     def exchange(self, plain: Any) -> list[Any]:
@@ -551,7 +561,9 @@ class LearnerRuntime:
 
     @property
     def were_weights_replaced(self) -> bool:
-        """Whether something else than a step has changed the model since the last step."""
+        """Whether the script has changed the weights since the last step, such as by loading an
+        EMA.
+        """
         return self._spots.were_weights_replaced()
 
     @property
@@ -567,9 +579,7 @@ class LearnerRuntime:
 
     @property
     def version(self) -> int:
-        """The version of this learner's model: the sum of its fragments' versions. You can compare
-        it with what `FollowedRun.refresh` returns.
-        """
+        """The sum of the versions of the installed fragments."""
         return sum(self._processes.operations.versions)
 
     @property
@@ -586,7 +596,7 @@ class LearnerRuntime:
 
     @property
     def is_alone(self) -> bool:
-        """Whether `step()` returned False because the syncer was away for too long."""
+        """Whether `step()` returned False because the syncer was unreachable for too long."""
         over = self._channel.over
         return over is not None and over.code == ALONE
 
@@ -608,7 +618,9 @@ class LearnerRuntime:
     # ------------------------------------------------------------ joining and leaving
 
     def enter_run(self, limit_s: float) -> str:
-        """Join and install every fragment. Returns why that failed, or "" on success."""
+        """Start the threads, and wait until the model has the run's weights. Returns why that
+        failed, or "" on success.
+        """
         # If a loop ends without `close`, leave before the interpreter stops the threads.
         atexit.register(self._close_at_exit)
         site.allow_for_leaving(self._leaving_s)
@@ -637,11 +649,7 @@ class LearnerRuntime:
         *,
         is_done: bool = True,
     ) -> None:
-        """Send any remaining work and leave the run. Exiting the `with` block does this for you.
-
-        `limit_s` is how long that may take; the default is `SiteOptions.leave_s`, plus the time
-        that slow links need. Pass `is_done=False` if the run should expect this learner back.
-        """
+        """Send any remaining work and leave the run. See `Learner.close` for the arguments."""
         if self.is_closed or forks.num_forks != self._num_forks:
             return
         if is_done and limit_s is None:
@@ -694,12 +702,15 @@ class LearnerRuntime:
             self._channel.check()
 
     def _report_end_of_loop(self, has_ended_itself: bool) -> None:
-        """`atoll run` doesn't repeat a finished training, or one that fails at the same step."""
+        """Tell the supervisor how the loop ended, and where. It doesn't restart a training that has
+        finished, or one that keeps failing at the same step.
+        """
         error = sys.exception() or getattr(sys, "last_value", None)
         run = self._channel.progress
         position = position_of(self._who.plan, self.num_steps, round(self.progress * run.budget))
         if has_ended_itself:
-            # A script may catch an error, and exit. So only a `close` of its own proves anything.
+            # A script may catch an error and then exit. So the loop has only certainly finished if
+            # the script itself called `close`.
             site.report(self.part_done(error is None and not self._is_exiting, position))
         elif self.notice.is_given:
             site.report(Preempted())
@@ -707,7 +718,7 @@ class LearnerRuntime:
             site.report(Crashed(position))
 
     def part_done(self, is_certain: bool = True, position: str = "") -> PartDone:
-        """The outcome for `atoll run` if the loop has ended by itself."""
+        """Return the outcome to report to the supervisor when the loop has reached its own end."""
         ends_run = site.is_under_up() or not self._who.terms.has_length
         return PartDone(self.num_steps, is_certain, ends_run, position)
 
@@ -723,7 +734,7 @@ class LearnerRuntime:
         )
 
     def _close_at_exit(self) -> None:
-        """Close when the process ends."""
+        """The exit handler, for a script that ends without calling `close`."""
         error, self._is_exiting = getattr(sys, "last_value", None), True
         self.close(self._limit_after(error), "the process is exiting", is_done=error is None)
 

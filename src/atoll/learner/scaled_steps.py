@@ -1,21 +1,21 @@
-"""Changes an optimizer's settings for the duration of each step.
+"""Scales an optimizer's learning rate and betas for the duration of each step.
 
-A fine-tune's sites multiply their learning rate by the run's factor
+When fine-tuning, sites multiply their learning rate by a factor that the syncer chooses
 (`core/workload/learning_rate.py`). They also shorten Adam's momentum, so that it spans the same
-share of the run as on one machine: with four sites and whole batches, a beta1 of 0.9 becomes 0.9 **
-4 = 0.66. And an optimizer that has lost its state warms up again. A new model's sites only lengthen
-Adam's second moment.
+share of the run as on one machine: with four sites and whole batches, a beta1 of 0.9 becomes
+`0.9 ** 4 = 0.66`. When training a new model, sites only raise Adam's beta2. In both cases, an
+optimizer that has lost its state warms up again.
 
-**The ceiling.** A rate that is already high can't be multiplied: MiniLM stops learning at 1.7e-3.
-Adam changes every weight by about the rate, so a layer's output changes with the rate times its
-width. The factor therefore never lifts Adam's rate above 0.12 / width. For MiniLM, which is 384
-wide, that is 3.1e-4. With a factor of 2.8:
+**The ceiling.** A learning rate that is already high can't be multiplied: MiniLM stops learning at
+1.7e-3. Adam changes every weight by about the learning rate, so a layer's output changes by the
+learning rate times its width. The factor therefore never raises Adam's learning rate above 0.12 /
+width. For MiniLM, which is 384 wide, that is 3.1e-4. With a factor of 2.8:
 
-    the scheduler's rate   5e-5     2e-4     1e-3
-    the step's rate        1.4e-4   3.1e-4   1e-3
+    set by the scheduler   5e-5     2e-4     1e-3
+    used in the step       1.4e-4   3.1e-4   1e-3
 
-The settings are put back after the step. So schedulers, loggers and the trainer's checkpoints only
-ever see what the config says.
+The original values are restored after the step. So schedulers, loggers and the trainer's
+checkpoints only ever see what the config says.
 """
 
 from __future__ import annotations
@@ -49,11 +49,15 @@ from atoll.tensors.settings import Start
 REWARM_STEPS = 20
 """Number of warm-up steps after a fresh start."""
 CHECKED = re.compile(r"(Paged|Fused|DeepSpeedCPU)?(AdamW?|SGD)(\d+bit|Fp8)?")
-"""The names of plain Adam and SGD in torch, bitsandbytes, torchao, apex and DeepSpeed."""
+"""Matches the optimizers that scaling is known to work for: plain Adam and SGD in torch,
+bitsandbytes, torchao, apex and DeepSpeed.
+"""
 CEILING_TIMES_WIDTH = 0.12
-"""roberta-base, which is 768 wide, learned at 1.7e-4, and collapsed for good at 3.4e-4."""
+"""The ceiling is this divided by the model's width. For comparison, roberta-base, which is 768
+wide, learned at 1.7e-4, and collapsed for good at 3.4e-4.
+"""
 ADAPTER_RATE_RATIO = 10
-"""An adapter takes about this many times the rate of the matrix that it stands for."""
+"""A LoRA adapter tolerates about this many times the learning rate of the matrix that it adapts."""
 
 
 def kind_of_training(
@@ -66,7 +70,7 @@ def kind_of_training(
     """
     names = list(map(_name_of, optimizers))
     if start == "new":
-        has_muon = any("Muon" in name for name in names)  # it leaves some tensors to others
+        has_muon = any("Muon" in name for name in names)  # Muon is paired with another optimizer
         return NEW_GAME if len(names) > 1 and not has_muon else NEW_MODEL
     scales_rate = plan.assignment.scales_rate if plan else not is_reinforcement
     if not scales_rate:
@@ -82,7 +86,9 @@ def _name_of(optimizer: Optimizer) -> str:
 
 
 def rate_ceiling(layout: Layout) -> float:
-    """The highest rate to which the factor may lift Adam's, for a model with these tensors."""
+    """The highest learning rate to which the factor may raise Adam's, for a model with this
+    layout.
+    """
     widths = []
     for tensor in layout.tensors:
         if tensor.kind == "matrix" and tensor.numel:
@@ -95,10 +101,12 @@ def rate_ceiling(layout: Layout) -> float:
 
 
 def with_optimizers(plan: Plan, optimizers: Sequence[Optimizer], ceiling: float) -> Plan:
-    """A plan with what the run has to know about these optimizers."""
+    """Return `plan` with the kind and the learning rate of these optimizers filled in. `ceiling` is
+    added to its remarks, for display.
+    """
     job, groups = plan.job, [group for each in optimizers for group in each.param_groups]
     if optimizers:
-        # Its groups may be warming up. DeepSpeed's optimizer has no defaults.
+        # Read the default, because the groups may be in warm-up. DeepSpeed's optimizer has none.
         rate = getattr(optimizers[-1], "defaults", {}).get("lr")
         rate = job.learning_rate or (rate if isinstance(rate, float) else 0.0)
         kind: Literal["adam", "sgd"] = "adam" if any(map(_has_ceiling, groups)) else "sgd"
@@ -109,7 +117,9 @@ def with_optimizers(plan: Plan, optimizers: Sequence[Optimizer], ceiling: float)
 
 
 def rate_of(optimizer: Optimizer) -> float:
-    """The highest rate that its schedule has set. Reading a tensor would wait for the GPU."""
+    """The highest current learning rate among the optimizer's groups. Learning rates that are
+    tensors are skipped, because reading them would wait for the GPU.
+    """
     rates = [group.get("lr") for group in optimizer.param_groups]
     return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
@@ -121,7 +131,9 @@ def has_state(optimizers: Sequence[Optimizer]) -> bool:
 
 
 def _has_ceiling(group: dict[str, Any]) -> bool:
-    """Adam's and Muon's steps follow the rate alone. SGD's also depend on the gradient's size."""
+    """Whether the ceiling applies to this parameter group. The step size of Adam and Muon depends
+    only on the learning rate, while SGD's also depends on the size of the gradient.
+    """
     return "betas" in group or "ns_steps" in group
 
 
@@ -132,19 +144,19 @@ def _scaled(rate: Any, factor: float, ceiling: float) -> Any:
 
 
 class ScaledSteps:
-    """Scales the steps of one optimizer as `scaling()` says."""
+    """Hooks that apply the run's current `scaling()` to each step of one optimizer."""
 
     def __init__(
         self, optimizer: Optimizer, scaling: Callable[[], Scaling], ceiling: float = math.inf
     ):
         self._optimizer, self._scaling, self._ceiling = optimizer, scaling, ceiling
         self._original_settings: list[tuple[dict[str, Any], str, Any]] = []
-        """Each group, key and value that has to be put back."""
+        """The parameter group, key and original value of each setting to restore after the step."""
         self._warm_steps = REWARM_STEPS
         self._is_checked = bool(CHECKED.fullmatch(_name_of(optimizer)))
 
     def hook(self) -> list[RemovableHandle]:
-        """Begin to scale. Removing the hooks ends that."""
+        """Register the hooks, and return their handles."""
         return [
             self._optimizer.register_step_pre_hook(self._before_step),
             self._optimizer.register_step_post_hook(self._after_step),
@@ -167,7 +179,7 @@ class ScaledSteps:
 
         def closure_then_scale() -> Any:
             self._restore()
-            loss = closure()  # Lightning's whole training step, which may log the rate
+            loss = closure()  # Lightning's whole training step, which may log the learning rate
             self._scale()
             return loss
 

@@ -1,4 +1,4 @@
-"""The options that each site chooses for itself. Those of the run are in `run_terms.py`."""
+"""The options that each site chooses for itself. The run's settings are in `run_terms.py`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ class SiteOptions:
     join_s: float = 300.0
     """How long `join` may wait without progress, first for the syncer and then for the model."""
     leave_s: float = LEAVE_S
-    """How long it may take to send its remaining work when it leaves, on top of the time that its
-    link needs. This counts from the end of its last step."""
+    """How long the learner may take to send its remaining work when it leaves, on top of the time
+    that a slow link needs. This counts from the end of its last step.
+    """
     leave_on: tuple[signal.Signals, ...] = ()
     """Signals, such as SIGTERM, after which `step()` returns False. The learner then
     sends its remaining work. A second signal ends the process immediately.
@@ -43,7 +44,9 @@ class SiteOptions:
 
 
 def with_environment(options: SiteOptions) -> SiteOptions:
-    """Add what the environment asks for: keeping a copy of the model, and leaving in order."""
+    """Add the options that `atoll run` sets through the environment: the checkpoint folder, and
+    leaving on SIGTERM.
+    """
     path = os.environ.get(site.CHECKPOINT)
     if options.checkpoint is None and path:
         options = replace(options, checkpoint=Path(path))

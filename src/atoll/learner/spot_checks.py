@@ -4,26 +4,28 @@ A learner can follow the protocol perfectly and still be disconnected from its m
 falls, its pseudo-gradients are merged, and the run's model learns nothing. Two things must hold,
 and a learner stops if it finds that one doesn't:
 
-**What the loop trains is what Atoll cuts.** Every trained parameter must be in the memory that
-Atoll reads. This compares addresses, when the learner joins and every `COMPARE_EVERY` steps. And
-the values that Atoll reads must change, or the site sends only zeros. A frozen parameter that
-begins to train only gets a warning.
+**Atoll reads the tensors that the loop trains.** Every trained parameter must be in the memory that
+Atoll reads. This is checked by comparing addresses, when the learner joins and every
+`COMPARE_EVERY` steps. The values that Atoll reads must also change, or the site sends only zeros. A
+frozen parameter that begins to train only causes a warning.
 
-**What Atoll installs survives the next step.** Now and then we follow a few values through an
-install and the two steps after it. Suppose that an install moves a value from 1.00 to 1.50, and
+**Merged weights survive the next step.** An *install* writes a merged fragment into the model. Now
+and then we follow a few values through an install and the two steps after it. Each value casts a
+*vote* on whether it was overwritten. Suppose that an install moves a value from 1.00 to 1.50, and
 that the second step, an ordinary one, moves it by 0.01:
 
     after the first step    1.49    it survived
                             1.01    it was overwritten, from a copy that the install didn't reach
                             1.00    if it also stays there, it is clipped or pruned: no vote
 
-A value only votes if the install moved it much further than a step does. Otherwise honest training
-could have taken it back. None of this waits for a GPU: the votes are read at a later step.
-This misses a copy that is written back only partly or now and then, as by a schedule-free optimizer
-or Lookahead. `CopySearch` finds those in the optimizer's state.
+A value only votes if the install moved it much further than a step does. Otherwise normal training
+could have moved it back. None of this waits for a GPU: the votes are read at a later step. This
+check misses a copy that is written back only partly or occasionally, as by a schedule-free
+optimizer or Lookahead. `CopySearch` (`optimizers.py`) finds those in the optimizer's state.
 
-**Only steps are work.** A script may copy its EMA into the model after its loop. The learner asks
-before it sends its last work, and a few values from the last step tell.
+This file also detects weights that were replaced after the last step, as when a script copies its
+EMA into the model. That isn't training, so the learner calls `were_weights_replaced` before it
+sends its last work.
 """
 
 from __future__ import annotations
@@ -52,10 +54,11 @@ COMPARE_EVERY = 64
 FROZEN_STEPS = 16
 """Steps between checks for unfrozen parameters. With LoRA there are hundreds to check."""
 REST_STEPS = 16
-"""Steps between two installs that are followed, unless the last one was overwritten."""
+"""Steps to wait before following another install, unless the last one was overwritten."""
 NUM_PIECES, VALUES_PER_PIECE = 4, 1024
+"""How many slices of tensors are followed through an install, and about how many values of each."""
 NUM_WATCHED, WATCHED_VALUES = 3, 64
-"""What is copied after every step."""
+"""How many tensors `note_weights` samples after every step, and about how many values of each."""
 FAR = 3.0
 """A value votes if the install moved it this many times as far as a step does."""
 MIN_VOTES, OVERWRITTEN_SHARE = 8, 0.8
@@ -74,23 +77,27 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(slots=True)
 class _Followed:
-    """Samples from the pieces of a fragment, around one install."""
+    """Values sampled from some slices of a fragment: before an install, after it, and a step
+    later.
+    """
 
     fragment: int
     pieces: Sequence[Slice]
     before: list[Tensor]
     installed: list[Tensor]
     stepped: list[Tensor]
-    """After the first step. Empty until then."""
+    """The values after the first step. Empty until then."""
     start: list[Tensor]
-    """Where the second step started: `stepped`, unless there was another install."""
+    """The values before the second step. They equal `stepped`, unless there was another install."""
 
 
 class SpotChecks:
-    """The checks for one process. Raises ValueError if the first one fails.
+    """The checks for one process. The constructor raises ValueError if a trained parameter isn't
+    among the merged tensors.
 
-    `model` is None if the script has chosen the tensors to merge itself. `frozen` has the
-    parameters that were frozen when the learner called `site` joined. They aren't merged.
+    `site` is the learner's name. `model` is None if the script has chosen the tensors to merge
+    itself. `frozen` has the parameters that were frozen when the learner joined, which aren't
+    merged.
     """
 
     def __init__(
@@ -130,11 +137,13 @@ class SpotChecks:
             raise ValueError(f"{name} is trained, but isn't among the tensors that would be merged")
 
     def optimizer_stepped(self, *_: object) -> None:
-        """A hook for the optimizers that were passed to `join`."""
+        """Record that an optimizer that was passed to `join` has stepped. This is a step hook."""
         self._is_optimizer_idle = False
 
     def stepped(self) -> None:
-        """Call this after each step, before the boundary. Raises if a check fails."""
+        """Call this after each step, before any fragment is copied or installed. Raises if a check
+        fails.
+        """
         self._step += 1
         self._copies.stepped(self._step)
         weights = self._access.tensors
@@ -178,12 +187,16 @@ class SpotChecks:
             log.warning(UNFROZEN, self._site, " and ".join(unfrozen[:2]))
 
     def note_weights(self) -> None:
-        """Call this after each boundary."""
+        """Remember a few weights for `were_weights_replaced`. Call this at the end of
+        `Learner.step`.
+        """
         if self._access.refresh is None:  # otherwise they are copies, which only Atoll writes
             self._last_values = [values.clone() for values in self._watched_values()]
 
     def were_weights_replaced(self) -> bool:
-        """Whether the weights differ from those noted, beyond a new dtype. This waits for a GPU."""
+        """Whether the weights have changed since `note_weights`, other than by a cast to another
+        dtype. This waits for the GPU.
+        """
         if not self._last_values:
             return False
         pairs = zip(self._last_values, self._watched_values(), strict=True)
@@ -228,7 +241,9 @@ class SpotChecks:
         return ""
 
     def _choose_pieces(self, fragment: int) -> list[Slice]:
-        """A few pieces of parameters. Each fragment's pieces all get their turn."""
+        """Choose which slices of a fragment's parameters to follow: suspects first, or else random
+        ones.
+        """
         pieces = [
             piece for piece in self._access.slices[fragment] if not piece.span.piece.is_buffer
         ]
@@ -287,8 +302,8 @@ class SpotChecks:
 
 
 def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor]:
-    """For each tensor: how many values vote, how many of those were overwritten, and how many
-    values the two steps changed. See the top of this file.
+    """For each tensor, count the values that vote, the votes for "overwritten", and the values that
+    the two steps changed. The module's docstring explains the votes.
     """
     counts = {}
     samples = (followed.before, followed.installed, followed.stepped, followed.start, now)

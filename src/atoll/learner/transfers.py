@@ -1,6 +1,9 @@
 """Runs the driver's uploads and downloads, in worker threads.
 
-Each result or failure goes to the driver's inbox. These threads use neither the core nor the model.
+Each result or failure goes to the driver's inbox. These threads use neither the core nor the model:
+to get the model's values, they order a `CutOperation` from the training thread, and wait for it. A
+fragment is transferred as several files, called tiles. *Version 0* is the run's initial model,
+which one of the learners uploads.
 """
 
 from __future__ import annotations
@@ -36,7 +39,9 @@ log = logging.getLogger("atoll.learner")
 
 @dataclass(frozen=True, slots=True)
 class FetchedVersion:
-    """A version was downloaded and checked. It builds on `base`."""
+    """A version was downloaded and checked. `update` applies to `base`, or is a full copy if that
+    is None.
+    """
 
     fragment: int
     update: Update
@@ -61,7 +66,9 @@ class Transfers:
         self._tell = tell
         self._stopped = threading.Event()
         self._partial_downloads: dict[int, tuple[Version | None, Arrivals]] = {}
-        """The tiles of each download that failed, and its base."""
+        """For each fragment whose download failed: its base version, and the tiles that did
+        arrive.
+        """
         self.saved_fragments: frozenset[int] = frozenset()
         """The fragments whose version 0 the syncer has. The driver keeps this up to date."""
         self.transport = transport
@@ -118,7 +125,9 @@ class Transfers:
         return operation.files.result()
 
     def _own_files(self, fragment: int, of_shard: bool = False) -> list[TileFile]:
-        """The exact values of the model, or else of its installed version."""
+        """Copy a fragment's exact values from the model. With `of_shard`, copy the installed
+        version instead, which doesn't have this site's training since then.
+        """
         operation = CutOperation(fragment, of_shard=of_shard)
         self._operations.order(operation)
         files = self.encoded(operation)
@@ -128,8 +137,8 @@ class Transfers:
     # ------------------------------------------------------------ versions
 
     def fetch(self, order: fx.Fetch, base: Version | None, may_have_initial: bool) -> None:
-        """Download the newest version: the one asked for, or a later one. With `may_have_initial`,
-        training hasn't started, so the model's own values may be those of version 0.
+        """Start downloading the version in `order`, or a newer one. `may_have_initial` says that
+        training hasn't started, so the model may already hold version 0.
         """
         self.transport.down.submit(
             lambda connection: self._tell(self._fetch(connection, order, base, may_have_initial))
@@ -157,7 +166,7 @@ class Transfers:
             self._partial_downloads[fragment] = base, kept
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
-            # Bytes of a bad copy are no progress: the same ones would arrive for ever.
+            # Receiving a bad copy isn't progress, because every retry would get the same bytes.
             has_moved = not full and self.transport.num_received > received_before
             return ev.FetchFailed(fragment, version, str(error), full, has_moved)
         if found.version < version:
@@ -170,7 +179,9 @@ class Transfers:
     # ------------------------------------------------------------ version 0
 
     def read_own(self) -> None:
-        """Read the weights that the model began with."""
+        """Start reading the model's initial weights, so that the core can compare them with version
+        0.
+        """
         self.transport.down.submit(lambda _: self._tell(ev.OwnRead(self._read_own())))
 
     def _read_own(self) -> str:
@@ -187,7 +198,9 @@ class Transfers:
         return digest_of_weights(digests)
 
     def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
-        """Send the own weights as the run's version 0. For `of_shard`, see `CutOperation`."""
+        """Start uploading this model's weights as the run's version 0. For `of_shard`, see
+        `_own_files`.
+        """
 
         def upload(connection: Connection) -> None:
             try:
@@ -202,7 +215,9 @@ class Transfers:
         self.transport.up.submit(upload)
 
     def _upload_initial(self, connection: Connection, fragment: int, of_shard: bool) -> None:
-        """Send a fragment until the syncer has it. Raises LinkError if that is in vain."""
+        """Upload a fragment, and retry until the syncer has it. Raises LinkError on a permanent
+        error.
+        """
 
         def is_wanted() -> bool:
             return fragment not in self.saved_fragments and not self._stopped.is_set()

@@ -61,13 +61,14 @@ def attach(
     several models, as in a GAN, pass them as one `nn.ModuleList`. If you have several optimizers,
     list them in the order in which they step.
 
-    **Say what the loop would do alone**, and the sites divide that: its training `loader`, its
-    length in `epochs` or optimizer `steps`, and its `accumulation`. The loop then has to use
-    `learner.assignment.accumulation` in place of its own. Without a length, the run needs
-    `--steps`. `training="reinforcement"` keeps the batch and the rate as they are. `steps_done` are
-    the steps in a checkpoint that you have loaded.
+    **Describe what the loop would do on one machine**, and Atoll divides that among the sites. Pass
+    the training `loader`, the length in `epochs` or optimizer `steps`, and the gradient
+    `accumulation`. The loop then has to use `learner.assignment.accumulation` instead of its own
+    value. If you give no length, start the run with `--steps`. With `training="reinforcement"`, the
+    batch size and the learning rate stay unchanged. If you have loaded a checkpoint, pass its
+    number of optimizer steps as `steps_done`.
 
-    `tokenizer` is included when the model is exported. The other arguments are those of `join`.
+    `tokenizer` is included when the model is exported. For the other arguments, see `join`.
 
     Use it in a `with` block. When the run is over, the block ends, and the script continues after
     it. Without `with`, the script exits with code 0 at that point, unless it catches
@@ -104,10 +105,12 @@ def attach(
 
 
 class _AttachedSite(Site):
+    """The `Site` behind `attach`."""
+
     @property
     def runtime(self) -> LearnerRuntime:
         """The internals of the joined learner."""
         return self._runtime
 
     def _leave_if_told(self) -> None:
-        """The script's own lines after the block decide what to save."""
+        """Don't exit the process: the script's code after the `with` block decides what to save."""

@@ -1,4 +1,9 @@
-"""Says so if a batch that should be divided isn't, judging by what the model has received."""
+"""Warns if a batch that should be divided among the sites isn't, judging by the model's inputs.
+
+`Site` checks two ways of dividing a batch. With *slices*, Atoll makes the loop's DataLoader yield
+only this site's part of each batch, so the inputs should shrink. With a placeholder such as
+`{batch:8}` in the command, the divided number should show up as the batch size or the accumulation.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from atoll.core.placeholders import Marks
 from atoll.core.workload.changes import TURN_OFF
 
 UNSLICED_STEPS = 8
-"""After so many steps in a row, it is no chance that the inputs aren't smaller than at first."""
+"""Warn after this many steps in a row whose inputs are no smaller than in the first step."""
 NOT_SLICED = (
     "the model still receives whole batches, so no time is saved. The loop doesn't train on the "
     f"samples that its loader draws. {TURN_OFF}"
@@ -25,7 +30,9 @@ log = logging.getLogger("atoll.learner")
 
 
 class DivisionCheck:
-    """Call `stepped` after each step."""
+    """Compares the shapes of the model's inputs with the expected division. Call `stepped` after
+    each step.
+    """
 
     def __init__(self, job: Job, marks: Marks) -> None:
         self._job, self._marks = job, marks
@@ -33,7 +40,9 @@ class DivisionCheck:
         self._num_unsliced = 0
 
     def stepped(self, shapes: Sequence[Size], is_sliced: bool, num_prefetched: int) -> None:
-        """`shapes` are those of the step's batches. Slices only begin after the first step."""
+        """Check a step whose batches had these `shapes`. `is_sliced` says whether they should be
+        slices. The first step always has whole batches, so it serves as the reference.
+        """
         if not shapes:
             return
         # The first dimension may be the time, and the size may vary with padding, so use both.
@@ -48,6 +57,9 @@ class DivisionCheck:
             log.warning(NOT_SLICED)
 
     def _check_placeholder(self, batch_sizes: list[int]) -> None:
+        """Warn if the value of `{batch:N}` matches no batch size or accumulation of this
+        training.
+        """
         job = self._job
         stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
         numbers = {*batch_sizes, len(batch_sizes), sum(batch_sizes), *stated}

@@ -1,4 +1,8 @@
-"""What a site does when its loop has ended before the run: tell the run, and wait for its model."""
+"""For a site whose loop ends before the run does: tells the syncer, and waits for the final model.
+
+A script usually saves its model after its loop. Waiting for the other sites lets it save the run's
+final model, rather than one that lacks their remaining work.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,15 @@ log = logging.getLogger("atoll.learner")
 
 
 def tell_loop_has_ended(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
-    """The run ends if no other site is training. `atoll run` says this when its command ends."""
+    """Tell the syncer that this site's loop has finished, so the run ends if no other site is
+    training. Under `atoll run`, the supervisor does this when the command exits.
+    """
     tell_done(_read(invite), learner.name, learner.num_steps)
 
 
 def await_end(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
-    """Wait for the other sites' loops. The learner is closed by now. If the run is suspended, this
-    doesn't return, because the script would save an unfinished model.
+    """Wait until the run has ended. The learner must already be closed. If the run is suspended
+    instead, this exits or raises, so that the script doesn't save an unfinished model.
     """
     found = _read(invite)
     log.info("the loop has ended: waiting for the other sites, and for the final model")
@@ -51,14 +57,15 @@ def await_end(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
 def install_final_model(
     learner: LearnerRuntime, local: LocalModel, invite: str | Path | Invite, options: SiteOptions
 ) -> None:
-    """Wait for the run's end, and load its model."""
+    """Wait until the run has ended, and load its final weights into the model."""
     await_end(learner, invite)
-    os.environ.pop(site.MUST_TRAIN, None)  # it has trained
-    # Whoever joins after the end gets the final model.
+    os.environ.pop(site.MUST_TRAIN, None)  # this site has trained, so it may join an ended run
+    # Joining a run that has ended installs its final model.
     join_with(None, replace(local, optimizers=()), invite, learner.name, options).close()
-    set_current(learner)  # or the hooks would think that the script has joined by itself
+    set_current(learner)  # or `unedited/` would think that the script has called `join` itself
 
 
 def _read(invite: str | Path | Invite) -> Invite:
+    """Return the contents of the given invite, or of the one in the environment."""
     invite = invite_or_default(invite)
     return invite if isinstance(invite, Invite) else find_invite(invite)

@@ -38,12 +38,14 @@ def after_each_step(learner: LearnerRuntime, report_step: Callable[[], None]) ->
 
 
 class Forwards:
-    """Watches a model's forward passes to see its inputs, and to report long evaluations."""
+    """A forward hook that counts tokens, picks up the loss, and tells the syncer about long
+    evaluations.
+    """
 
     def __init__(self, learner: LearnerRuntime, inputs: Inputs):
         self._learner, self._inputs = learner, inputs
         self._lock = threading.Lock()
-        """DataParallel calls the model in a thread for each card."""
+        """DataParallel calls the model in a thread for each GPU."""
         self._evaluation = ExitStack()
         self._tokens = 0
         """Tokens trained on in this step."""
@@ -56,8 +58,9 @@ class Forwards:
 
     def end_step(self) -> int:
         """Call this before reporting a step. Returns the step's tokens."""
-        # PPO's rollouts call the model, but its training only calls the model's parts. So the step
-        # is the only sign that the site trains again, and rounds leave out a site that evaluates.
+        # End any announced evaluation, because merges leave out a site that is evaluating. A step
+        # may be the only sign of training: PPO's rollouts call the model, but its training only
+        # calls submodules.
         self._evaluation.close()
         tokens, self._tokens = self._tokens, 0
         return tokens

@@ -1,13 +1,14 @@
-"""Observes what a model receives, without waiting for its device: rows, and a few checksums.
+"""Observes what a model receives, without waiting for the GPU: how many samples, and checksums.
 
-Checksums are taken of a few *samples* (`core/received.py`). A
-batch's checksum is worked out on its device, and read at a later step. A sample's checksum is keyed
-with a secret of the run, so it says nothing about the data to anybody else.
+The syncer compares the checksums to detect sites that train on the same batches. They cover only a
+few *windows* of `SAMPLE_BATCHES` consecutive batches (`core/received.py`, where the field `sample`
+identifies a window). Each batch's checksum is computed on its device, and read at a later step. A
+window's checksum is keyed with a secret of the run, so it tells outsiders nothing about the data.
 
-A sample is left out if equal checksums at two sites would prove nothing:
+A window is left out if equal checksums at two sites would prove nothing:
 
     its batches were prefetched before the site joined    they are the same everywhere
-    fewer than half of its batches are different          as with a tiny data set
+    fewer than half of its batches are different          as with a tiny dataset
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ from atoll.learner.device_scalars import DeviceScalars
 from atoll.tensors.describe import is_sharded
 
 MOST_VALUES = 2**16
-"""Of a larger tensor, only about so many values are used."""
+"""A checksum covers only about this many evenly spaced values of a larger tensor."""
 HASH_MULTIPLIER = 0x2545F4914F6CDD1D
 
 
 class Inputs:
-    """Call `see` with each training batch, and `end_step` after each step.
+    """Keeps `received` up to date. Call `see` with each training batch, and `end_step` after each
+    step.
 
-    Without a `key`, only rows are counted. `replicas` is how many processes get as many rows.
+    Without a `key`, samples are only counted. `replicas` is the site's number of data-parallel
+    processes, each of which is assumed to receive as many samples as this one.
     """
 
     def __init__(self, key: str, replicas: int) -> None:
@@ -43,12 +46,13 @@ class Inputs:
         self._num_batches = self._num_steps = 0
         self._step_shapes: list[torch.Size] = []
         self._checksums: dict[str, Tensor] = {}
+        """The checksums of windows that aren't finished, keyed by "batch number/tensor number"."""
         self._scalars = DeviceScalars()
         self._pending: list[tuple[int, str]] = []
-        """The number and the salt of each sample in `_scalars`."""
+        """The first batch number and the salt of each window in `_scalars`."""
 
     def see(self, batch: object) -> None:
-        """The model trains on this. Tensors that have been computed from weights don't count."""
+        """Record a training batch. Tensors that were computed from the weights are ignored."""
         tensors = [tensor for tensor in tensors_in(batch) if _is_data(tensor)]
         if not tensors:
             return
@@ -61,7 +65,7 @@ class Inputs:
     def end_step(self, salt: str = "") -> list[torch.Size]:
         """Update `received`. Returns the shape of the first input in each of the step's batches.
 
-        Samples with different `salt` aren't compared, as for two passes over the data.
+        Windows with a different `salt`, such as those from different epochs, never match.
         """
         shapes, self._step_shapes = self._step_shapes, []
         self._num_steps += 1
@@ -84,7 +88,7 @@ class Inputs:
         return shapes
 
     def _copy_finished_windows(self, salt: str) -> None:
-        """Begin to copy their checksums from the device."""
+        """Start copying the checksums of each finished window from the device."""
         for first, group in groupby(list(self._checksums), lambda name: sample_of(_batch_of(name))):
             if first is not None and first + SAMPLE_BATCHES <= self._num_batches:
                 checksums = {name: self._checksums.pop(name) for name in group}
@@ -103,7 +107,9 @@ def _is_data(tensor: Tensor) -> bool:
 
 
 def _checksum(tensor: Tensor) -> Tensor:
-    """With whole numbers, so that all kinds of device agree. So do fp32 and bf16."""
+    """Compute a checksum in integer arithmetic, so that it is the same on every kind of device.
+    Floats are first rounded to bf16, so fp32 and bf16 inputs agree too.
+    """
     values = tensor.detach().flatten()[:: tensor.numel() // MOST_VALUES | 1]
     if values.is_floating_point():
         values = values.to(torch.bfloat16).contiguous().view(torch.int16)
@@ -112,7 +118,9 @@ def _checksum(tensor: Tensor) -> Tensor:
 
 
 def tensors_in(batch: object) -> Iterator[Tensor]:
-    """Also those inside lists, dictionaries and dataclasses."""
+    """Yield the tensors in a batch, including any nested in lists, tuples, dicts and
+    dataclasses.
+    """
     if isinstance(batch, Tensor):
         yield batch
     elif isinstance(batch, Mapping):

@@ -1,11 +1,12 @@
 """Keeps the trainers of one run from overwriting each other's results.
 
-Sites that are `here` share a working folder. The first to ask for an output folder keeps it, also
-after a restart. The others write beside it: `out`, `out-b`, `out-c`. And only the run's first site
-pushes to a model hub.
+Sites that `atoll up` starts on the user's own machine (`here`) share a working directory. The first
+site to ask for an output folder keeps it, also after a restart. The others get a folder beside it:
+`out`, `out-b`, `out-c`. Ownership is recorded in a *claim*: a file in the directory `ATOLL_CLAIMS`,
+named after a hash of the path. Also, only the run's first site pushes to a model hub.
 
-A site that is `here` also notes which of its results look like configs, such as `metrics.json`.
-Otherwise `atoll up` would take them for the user's edits (`launcher/experiment.py`).
+These sites also record when they write a file that looks like a config, such as `metrics.json`.
+Otherwise `atoll up` would mistake it for an edit by the user (`launcher/experiment.py`).
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ OUTPUT_OPTION = re.compile(r"--(out|output|save)([_-]?(dir|folder|path))?")
 
 log = logging.getLogger("atoll.learner")
 _moved: dict[str, str] = {}
-"""What to say about each folder that was chosen in place of the wanted one."""
+"""For each folder that was chosen instead of the wanted one, the sentence that tells the user."""
 _remarks: list[str] = []
 _warned_about: list[Path] = []
-"""The file that was warned of. One is enough."""
+"""The shared file that this process has warned about, if any. It only warns once."""
 
 
 def own_folder(wanted: str) -> str:
-    """The output folder that this site may write to. It differs from the wanted one if `atoll up`
-    has started another site on this machine that writes there.
+    """Return the output folder that this site should write to. This is `wanted`, unless `atoll up`
+    has started another site on this machine that already writes there.
     """
     folder = _claimed_folder(wanted)
     note_if_moved(folder)
@@ -54,6 +55,7 @@ def own_folder(wanted: str) -> str:
 
 
 def _claimed_folder(wanted: str) -> str:
+    """Claim `wanted` and return it, or return an alternative if another site owns it."""
     if site.CLAIMS not in os.environ or "://" in wanted:
         return wanted
     name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
@@ -67,13 +69,17 @@ def _claimed_folder(wanted: str) -> str:
 
 
 def note_if_moved(folder: str) -> None:
-    """Call this for a folder that is really used. Some libraries make arguments that they don't."""
+    """If `folder` replaces the one that the script wanted, add that to the site's `remarks`. Call
+    this only once the folder is really used: some libraries create arguments that they never use.
+    """
     if folder in _moved:
         _remarks.append(_moved.pop(folder))
 
 
 def note_options() -> None:
-    """For a script that Atoll doesn't know: see what its command line says about its results."""
+    """For an unedited script: add a remark if its command line names an output folder that another
+    site uses too, or makes every site push to the hub.
+    """
     words = [part for word in sys.argv for part in word.split("=", 1)]
     for option, value in pairwise(words):
         if OUTPUT_OPTION.fullmatch(option) and site.CLAIMS in os.environ:
@@ -85,28 +91,34 @@ def note_options() -> None:
 
 
 def remarks() -> str:
-    """What is special about this site's files, for its `Plan`."""
+    """Return the notes about this site's output files, which are sent with its `Plan` for
+    display.
+    """
     return "; ".join(dict.fromkeys(_remarks))[:LONGEST_REMARK]
 
 
 def warn_of_push() -> None:
-    """This process is about to write to a hub."""
+    """Warn that every site may push. Call this when the process is about to write to a hub."""
     if site.KEEPS_OFF_HUB in os.environ:
         log.warning(EACH_PUSHES)
 
 
 def _first_to_claim(claim: Path) -> str:
+    """Claim a path unless another site already has. Returns the owner's name."""
     with suppress(FileExistsError):
-        claim.symlink_to(os.environ[site.NAME])  # a link is created together with its content
+        claim.symlink_to(os.environ[site.NAME])  # atomic, unlike creating and writing a file
     return str(claim.readlink())
 
 
 def _claim_path(path: Path, claims: Path) -> Path:
+    """The file in `claims` that records the claim on `path`."""
     return claims / hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
 
 
 def note_written_files() -> None:
-    """From now on, note the files that this process opens for writing."""
+    """Install an audit hook that records the configs and results that this process opens for
+    writing.
+    """
 
     def note(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
@@ -123,7 +135,7 @@ def note_written_files() -> None:
 
 
 def warn_if_shared(file: str | os.PathLike[str]) -> None:
-    """This process is about to write a result. Warn if another site has written the same file."""
+    """Warn if another site has written the same file. Call this before writing a result."""
     if site.CLAIMS not in os.environ:
         return
     with suppress(OSError):  # an error here would fail the script's own call
@@ -141,14 +153,16 @@ def warn_if_shared(file: str | os.PathLike[str]) -> None:
 
 
 def is_result(path: Path, claims: Path) -> bool:
-    """Whether a site has written this file as it is now."""
+    """Whether a site, rather than the user, was the last to write this file."""
     with suppress(OSError):
         return path.stat().st_mtime < _claim_path(path, claims).stat().st_mtime + WRITE_S
     return False
 
 
 def separate_arguments(args: Any) -> None:
-    """Adapt a Trainer's arguments, before anything is derived from them."""
+    """Change a Hugging Face Trainer's arguments so that this site has its own `output_dir`, and
+    only pushes to the hub if it is the first site. Call this before anything is derived from them.
+    """
     wanted = str(args.output_dir or "trainer_output")  # the library's default
     if site.KEEPS_OFF_HUB in os.environ and args.push_to_hub:
         args.push_to_hub = False

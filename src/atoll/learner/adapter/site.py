@@ -1,7 +1,11 @@
-"""`Site`: what an adapter for a trainer is written with. docs/adapters.md is the guide.
+"""`Site`: the class that an adapter for a trainer is built on. docs/adapters.md is the guide.
 
-A batch has to be divided before the trainer builds its loop, and the model may only exist later.
-So there are two moments, `assign` and `join`.
+The adapter calls `assign` and `join` before the loop, `begin_batch` and `step` inside it, and
+`close` after it. `assign` and `join` are separate because the batch has to be divided before the
+trainer builds its loop, while the model may only exist later.
+
+For a streaming dataset, each site has a *seat*: a number that decides which of the stream's samples
+it reads (`dataloader/streams.py`). For a map-style dataset, the `Dealer` chooses them.
 """
 
 from __future__ import annotations
@@ -45,9 +49,12 @@ from atoll.learner.run_terms import RunTerms
 from atoll.learner.site_options import SiteOptions
 
 TOO_LARGE_STEPS = 3
-"""One step with too many batches is normal: it follows a step that a GradScaler has skipped."""
+"""Raise after this many steps in a row with too many batches. A single one is normal after a step
+that a GradScaler has skipped.
+"""
 NOT_READ = "the loop doesn't read the loader that Atoll was given, or had already begun to read it"
 NO_CLIPPING = 1e18
+"""A gradient-clipping limit this high means that clipping is off."""
 LENGTH_TWICE = (
     "Atoll divides this trainer's length by itself, so {length:N} would make the run too short. "
     "Write the number without a placeholder"
@@ -55,18 +62,21 @@ LENGTH_TWICE = (
 
 
 class Site:
-    """One site of a run, for a trainer. `invite`, `name` and `options` are those of `atoll.join`.
-    Under `atoll up` and `atoll run`, you need none of them. Errors name the `library`.
+    """Connects a trainer to a run, as one of its sites.
+
+    `invite`, `name` and `options` are the same as for `atoll.join`. Under `atoll up` and
+    `atoll run`, you need none of them. If you pass a `library`, errors about unexpected behaviour
+    of the trainer name it and its version.
 
     If the site has several processes, all of them make the same calls.
     """
 
     job: Job
-    """After `assign`: the job, with what Atoll has filled in and the user has corrected."""
+    """The job, with Atoll's defaults and the user's corrections applied. Set by `assign`."""
     assignment: Assignment
-    """After `assign`: what this site does."""
+    """This site's part of the job. Set by `assign`."""
     learner: Learner
-    """After `join`."""
+    """The site's learner. Set by `join`."""
 
     def __init__(
         self,
@@ -82,7 +92,7 @@ class Site:
         self._invite, self._name, self._options = invite, name, options or SiteOptions()
         self._library = library
         self._terms: RunTerms | None = None
-        """None until the site has a job."""
+        """The run's settings; None until `assign` is called."""
         self._guesses, self._marks = "", UNMARKED
         self._pause: ExitStack | None = None
         self._finds_loader = False
@@ -93,15 +103,18 @@ class Site:
 
     @property
     def has_joined(self) -> bool:
-        """Whether `learner` exists. A trainer may evaluate or log before that."""
+        """Whether `join` has been called successfully. A trainer may evaluate or log before
+        that.
+        """
         return hasattr(self, "learner")
 
     # ------------------------------------------------------------ before the loop
 
     @short_traceback
     def assign(self, job: Job) -> Assignment:
-        """State the job, and get this site's part of it. Call this before the trainer computes
-        anything from its accumulation. It waits for the syncer, and raises `JoinError`.
+        """Describe the training, and get this site's part of it. Call this before the trainer
+        computes anything from its gradient accumulation. It waits for the syncer, and may raise
+        `JoinError`.
         """
         site.refuse_second_training()
         _check_job(job)
@@ -133,11 +146,11 @@ class Site:
         tokenizer: Any = None,
         params: Mapping[str, Tensor] | None = None,
     ) -> Learner:
-        """Join as `atoll.join` does, once any checkpoint is loaded.
+        """Join the run, like `atoll.join`. Call this after the trainer has loaded any checkpoint.
 
-        `steps_done` are the optimizer steps in that checkpoint. If this is the run's first site,
-        the run only trains what is left. `folder` is the trainer's own output folder, in which the
-        site may keep its copy of the model.
+        `steps_done` is the number of optimizer steps in that checkpoint. If this is the run's first
+        site, the run only trains the remaining steps. `folder` is the trainer's output folder. The
+        site keeps its copy of the run's model there, unless another place is configured.
         """
         plan = None
         if self._terms is not None:
@@ -163,15 +176,15 @@ class Site:
         return self.learner
 
     def share(self, loader: DataLoader[Any]) -> None:
-        """Make the training loader read this site's rows, as `assignment.reading` says.
+        """Make the training loader yield only this site's samples, as `assignment.reading` says.
 
-        Call this after `join`, and before the loop makes the loader's iterator. If the trainer
-        makes a new loader for an epoch, call it again. The loader keeps its length, but stops
-        early if the run's `epoch` is over.
+        Call this after `join`, and before the loop creates the loader's iterator. If the trainer
+        creates a new loader for an epoch, call it again. The loader keeps its length, but stops
+        early when the run's `epoch` is over.
         """
         if not isinstance(loader, DataLoader):  # such as a list of batches, which `data_of` takes
             return  # type: ignore[unreachable]
-        inner_loader(loader)._iterator = None  # noqa: SLF001  # persistent workers would go on
+        inner_loader(loader)._iterator = None  # noqa: SLF001  # restart persistent workers
         if is_stream(loader):
             batch_samples = (loader.batch_size or 1) * max(1, self._plan.job.replicas)
             seat = self._take_seat(batch_samples, num_prefetched(loader))
@@ -180,8 +193,9 @@ class Site:
             self._dealer.share(loader)
 
     def share_batches(self, batches: Iterable[Any]) -> Iterator[Any]:
-        """In place of `share`, for a stream of batches that is no `DataLoader`: those of this site.
-        If the trainer has loaded a checkpoint, the stream has to go on from there by itself.
+        """Return this site's part of a stream of batches. Use this instead of `share` if the stream
+        isn't a `DataLoader`. If the trainer has loaded a checkpoint, it has to restore the stream's
+        position itself.
         """
         seat = self._take_seat(batch_samples=1, num_ahead=0)
         if self._plan.job.steps_done:
@@ -189,6 +203,7 @@ class Site:
         return seat.samples_of(batches)
 
     def _take_seat(self, batch_samples: int, num_ahead: int) -> StreamSeat:
+        """Create the object that picks this site's samples from a new stream."""
         seat = seat_of(self._runtime, self._plan.assignment, batch_samples, num_ahead)
         if self._num_steps:  # a new loader for another epoch
             seat.skip = 0
@@ -218,8 +233,9 @@ class Site:
         """Call this after each optimizer step, when no backward pass is pending. It may change the
         model's weights. The trainer has to stop if this returns False, and not before.
 
-        `loss` is the step's mean loss. Pass `applied=False` if a GradScaler has skipped the step.
-        If `atoll up` or `atoll run` has told the site to stop, this ends the process.
+        `loss` is the step's mean loss. `tokens` overrides the count from `watch` or `begin_batch`.
+        Pass `applied=False` if a GradScaler has skipped the step. If `atoll up` or `atoll run` has
+        told the site to stop, this ends the process.
         """
         self._check_step()
         self._observe_step()
@@ -236,8 +252,9 @@ class Site:
         return not self._is_over
 
     def _observe_step(self) -> None:
+        """Record what the model received in this step, for the next report to the syncer."""
         seat = self._seats[-1] if self._seats else None
-        # Sites in different passes over the data may well have the same batches.
+        # Sites in different epochs may well have the same batches, so salt the checksums.
         shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
         # With `share`, slices begin at once, so there is no whole step to compare with.
         is_sliced = self._finds_loader and self._runtime.heard.part != WHOLE
@@ -248,6 +265,7 @@ class Site:
         )
 
     def _counted_tokens(self) -> int:
+        """Return the tokens counted since the last step, and reset the count."""
         tokens, self._tokens = self._tokens, 0
         return tokens + self._forwards.end_step()
 
@@ -271,13 +289,18 @@ class Site:
             raise self._adapter_error(f"its steps have {num_batches} batches, and not {assigned}")
 
     def _adapter_error(self, how: str) -> JoinError:
+        """Return the error for a trainer that doesn't behave as its adapter expects. A restart
+        wouldn't help, so this also tells the supervisor.
+        """
         if self._library is not None:
             return self._library.changed(how)
         site.report(Refused(how))
         return JoinError(how)
 
     def _leave_if_told(self) -> None:
-        """Otherwise the script would go on to save or publish an unfinished model."""
+        """Exit the process if it is supervised, and its loop stops before the run has ended.
+        Otherwise the script would go on to save or publish an unfinished model.
+        """
         if site.is_supervised() and not self.learner.has_ended:
             self.learner.close(is_done=False)
             raise SystemExit(site.TOLD_TO_STOP)
@@ -306,8 +329,8 @@ class Site:
             self.learner.keep_alive()
 
     def note_best(self, path: str, loss: Scalar) -> None:
-        """Say which of the trainer's checkpoints is its best so far, for the run's summary. The
-        sites' checkpoints are compared by `loss`, so negate a score that should be high.
+        """Report the path of the trainer's best checkpoint so far, for the run's summary. The
+        sites' checkpoints are compared by `loss`, so negate a score for which higher is better.
         """
         if path != self._best_path and math.isfinite(float(loss)):
             inside = os.path.relpath(path)
@@ -316,29 +339,30 @@ class Site:
 
     @property
     def epoch(self) -> float | None:
-        """How many passes over the data the run has made, such as 1.5. A trainer that was restarted
-        should go on from there. None if the site has epochs of its own, as with its own data.
+        """How many epochs the run has trained, such as 1.5. A restarted trainer should continue
+        from there. None if this site counts its own epochs, as when it has its own dataset.
         """
         return self._dealer.epochs.now
 
     @property
     def is_last_batch(self) -> bool:
-        """After `begin_batch`: whether the loader stops early after this batch, because the run's
-        `epoch` is over. A trainer that counts on the loader's length has to end its epoch then.
+        """Whether the loader stops early after the current batch, because the run's `epoch` is
+        over. Read this after `begin_batch`. A trainer that relies on the loader's length has to end
+        its epoch then.
         """
         return self._dealer.epochs.is_last_batch
 
     @property
     def run_step(self) -> tuple[int, int]:
-        """The run's step and its length, for logs and progress bars. They are the same at all
-        sites. A run that is counted in tokens is given the job's length.
+        """The run's current step and total steps, for logs and progress bars. They count the work
+        of all sites. If the run's budget is in tokens, the total is the job's length in steps.
         """
         length = self.learner.run_steps or self.job.total_steps
         return int(self.learner.progress * length), length
 
     @property
     def figures(self) -> dict[str, float]:
-        """Atoll's own figures, for the trainer's logs."""
+        """Atoll's own metrics, for the trainer's logs."""
         return {
             "run_progress": round(self.learner.progress, 4),
             "run_merges": self.learner.version,
@@ -348,10 +372,12 @@ class Site:
     # ------------------------------------------------------------ after the loop
 
     def close(self, *, keep_weights: bool = False) -> None:
-        """Call this when the loop has ended, also early. It sends the remaining work and leaves.
+        """Send the remaining work and leave the run. Call this when the loop ends, even if it ends
+        early.
 
-        The model then has the merged weights, so that the script can save them. `keep_weights`
-        leaves it as it is, for a trainer that has just loaded its best checkpoint during a `pause`.
+        The model then has the merged weights, so that the script can save them. Pass
+        `keep_weights=True` to leave the model as it is, such as when the trainer has just loaded
+        its best checkpoint during a `pause`.
         """
         learner = self._runtime
         if learner.is_closed:
@@ -363,8 +389,9 @@ class Site:
                 learner.close()
                 return
             self.pause("saving")
-        # `close` has to send this learner's own work. `merged` sets the model that we want to keep
-        # aside, and restores it when the block ends.
+        # The model now has the weights to keep, but `close` has to send this learner's own work.
+        # `merged` saves the weights to keep, `resume` brings back the learner's own, and the end of
+        # the block restores the saved ones.
         with learner.merged("saving"):
             self.resume()
             learner.close()
@@ -385,6 +412,7 @@ class Site:
 
 
 def _check_job(job: Job) -> None:
+    """Raise JoinError if the job's length or accumulation is invalid."""
     if job.steps and job.epochs:
         raise JoinError("a job has either steps or epochs: leave one of them out")
     if job.epochs and not job.data.num_batches:
@@ -394,7 +422,9 @@ def _check_job(job: Job) -> None:
 
 
 def _placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str:
-    """The marks that would help, in the words of the user's own command."""
+    """Suggest placeholders, such as `{batch:8}`, for the user's command. Returns "" if none would
+    help.
+    """
     if site.COMMAND not in os.environ:
         return ""
     words = json.loads(os.environ[site.COMMAND])
@@ -409,7 +439,10 @@ def _placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str
 
 
 def _with_checkpoint_in(folder: str, options: SiteOptions) -> SiteOptions:
-    """The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push it."""
+    """Keep the site's copy of the model inside the trainer's output `folder`, unless another place
+    is configured. The subfolder's name starts with _, so that Hugging Face's Trainer doesn't push
+    it.
+    """
     has_place = options.checkpoint or os.environ.get(site.CHECKPOINT)
     if has_place or not folder or "://" in folder:  # not a local disk
         return options
