@@ -384,7 +384,7 @@ class Storm:
     def _cut_link(self) -> None:
         node = self._learner()
         node.cut_link()
-        self.world.clock.after(self._time_s(1.0, 10.0, 30.0), node.mend_link)
+        self.world.clock.after(self._time_s(1.0, 10.0, 30.0), node.restore_link)
 
     def _change_link(self) -> None:
         node = self._learner()
@@ -418,7 +418,7 @@ def heal(world: World) -> None:
     world.syncer.start()
     world.syncer.disk_full = False
     for node in world.learners.values():
-        node.mend_link()
+        node.restore_link()
         node.stalled_until_s = 0.0
         node.next_defect = ""
         node.spec = replace(
@@ -570,7 +570,7 @@ def _expect_data(world: World) -> None:
     if not world.run.dataset_items:
         return
     book = world.syncer.core.state.workload.leases
-    lost = world.data.lost_items(book)
+    lost = world.data.lost_samples(book)
     if lost:
         raise Violation(f"{len(lost)} items are lost, the first is {lost[0]}")
     world.run_until(lambda: not _without_lease(world), LEASE_COMES_S + 5 * world.settings.beat_s)

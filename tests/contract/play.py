@@ -103,7 +103,7 @@ class JobWorld(World):
                 self.clock.after(fault.for_s, lambda: self._replace(fault))
             case "cut":
                 site.cut_link()
-                self.clock.after(fault.for_s, site.mend_link)
+                self.clock.after(fault.for_s, site.restore_link)
             case "syncer":
                 self.syncer.kill()
                 self.clock.after(fault.for_s, self.syncer.start)
@@ -127,7 +127,7 @@ class JobWorld(World):
                 self.listed[number] = self.names[number + self.case.M]
         for site in self.sites.values():
             site.machine = replace(site.machine, comes_s=0.0, quits_at=0.0)
-            site.mend_link()
+            site.restore_link()
             if site.state.is_active:  # its machine is ready at last
                 site.launch(self.clock.now_s + 3 * LOAD_S)
         was = self.status()["phase"] if self.syncer.alive else None

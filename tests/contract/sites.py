@@ -167,7 +167,7 @@ class Site(LearnerNode):
         super().__init__(world, island)
         self.number = world.names.index(self.name)
         # Nothing may depend on a name, so that a seed can be played again with other names.
-        self.dice, self.step_dice = (random.Random(f"{use} {self.number}") for use in "ab")
+        self.rng, self.step_rng = (random.Random(f"{use} {self.number}") for use in "ab")
         self.machine = world.machines[self.number]
         self.plan = world.case.plan_of(self.machine)
         self.part = Part("r", SiteTable(name=self.name, on="here"), max_alone_s=MAX_ALONE_S)
@@ -370,7 +370,7 @@ class Site(LearnerNode):
         self._after(POLL_S, self._await_end)
 
     def _step_s(self) -> float:
-        jitter = 1 + self.spec.step_jitter * (2 * self.step_dice.random() - 1)
+        jitter = 1 + self.spec.step_jitter * (2 * self.step_rng.random() - 1)
         return self._num_samples * self.machine.sample_s * jitter
 
     def _time_step(self) -> None:

@@ -81,7 +81,7 @@ class RoughNode(LearnerNode):
         super().tell(event)
 
     def _happens(self) -> bool:
-        return self.is_rough and self.dice.random() < 0.2
+        return self.is_rough and self.rng.random() < 0.2
 
 
 class RoughWorld(World):

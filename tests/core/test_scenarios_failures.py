@@ -130,7 +130,7 @@ def test_learner_without_a_link_keeps_training_and_catches_up(apart_s: float, lo
     run["b"].cut_link()
     run.go(apart_s)
     assert run["b"].step - step >= apart_s - 2, "it never waits"
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.go(60.0)
     assert "b" in run.rounds[-1].names
     assert ("too_old" in run.fates("b")) == lost, "only beyond max_age_steps"
@@ -140,7 +140,7 @@ def test_learner_without_a_link_keeps_training_and_catches_up(apart_s: float, lo
 def test_learner_that_had_no_chance_is_not_reported_as_never_merged() -> None:
     run = began(sail([0.05, 0.05]))
     b, said = run["b"], ""
-    for change in (b.cut_link, b.mend_link, lambda: b.stall(20.0)):
+    for change in (b.cut_link, b.restore_link, lambda: b.stall(20.0)):
         change()
         for _ in range(150):
             run.go(0.2)
@@ -299,7 +299,7 @@ def test_learner_disconnected_for_an_hour_does_not_slow_the_others() -> None:
     since_s = run.now_s
     run.go(3600.0)
     assert run.effective_h("a", since_s) == pytest.approx(24.0, abs=0.1)
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.go(100.0)
     fates = run["b"].core.state.holdings[0].ledger.dropped
     assert fates["too_old"] == pytest.approx(3600 * 100, rel=0.03), "beyond max_age_steps"
@@ -316,7 +316,7 @@ def test_with_k_all_a_disconnected_learner_stops_merges_but_not_training() -> No
     assert run.merges_since(since_s) == []
     assert run["a"].step > 3600
     assert run.syncer.status()["waiting"] == "1 of 2 required sites are live"
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.go(60.0)
     first = run.merges_since(since_s)[0]
     assert first.names == ("a", "b")

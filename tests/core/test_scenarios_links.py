@@ -203,7 +203,7 @@ def test_rounds_shorten_when_the_thin_site_dies() -> None:
 def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
     run = start(8e9, [NEAR, link(100)], 820).go(500.0)
     run["b"].cut_link()
-    run.go(90.0)["b"].mend_link()
+    run.go(90.0)["b"].restore_link()
     assert run.go(30.0).syncer.state.roster.members["b"].said.backlog == 0
     assert min(finish(run).values()) > 0.9 and "too_old" not in run.fates("b")
 
@@ -315,7 +315,7 @@ def test_evaluation_does_not_change_who_is_waited_for() -> None:
 def test_site_that_is_too_slow_is_not_waited_for_after_an_outage_either() -> None:
     run = start(8e9, [NEAR, link(55)], 300).go(150.0)
     run["b"].cut_link()
-    run.go(15.0)["b"].mend_link()
+    run.go(15.0)["b"].restore_link()
     assert "b" in run.go(15.0).syncer.state.interval.too_slow
 
 

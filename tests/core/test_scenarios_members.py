@@ -128,7 +128,7 @@ def test_session_continues_after_the_link_was_cut(apart_s: float) -> None:
     run.go(apart_s)
     assert run.syncer.status()["away"] == 1
     assert run["b"].step > 25 + apart_s, "it keeps training"
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.go(40.0)
     assert run.syncer.status()["live"] == 2
     assert run["b"].core.state.incarnation == before
@@ -148,7 +148,7 @@ def test_learner_disconnected_for_longer_than_max_away_s_gets_a_new_life() -> No
     run.go(40.0)
     assert run.syncer.status()["registered"] == 1
     assert "b" not in run.syncer.state.roster.members
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.go(40.0)
     assert run["b"].core.state.incarnation > before
     assert run["b"].core.state.phase == "training"
@@ -344,7 +344,7 @@ def test_progress_continues_after_a_new_life_and_a_restarted_syncer() -> None:
     before = run["b"].core.state.run.merged
     run["b"].cut_link()
     run.go(30.0)
-    run["b"].mend_link()
+    run["b"].restore_link()
     run.world.syncer.kill()
     run.go(3.0)
     run.world.syncer.start()

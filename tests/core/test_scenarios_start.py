@@ -97,7 +97,7 @@ def test_restarted_syncer_asks_a_site_that_trains_although_another_is_back_first
     run.world.syncer.kill()
     run.world.learners["a"].cut_link()
     run.world.syncer.start()
-    run.go(4.0).world.learners["a"].mend_link()
+    run.go(4.0).world.learners["a"].restore_link()
     until_saved(run)
     assert "other_weights" not in [code for _, code, _ in run.notes]
 

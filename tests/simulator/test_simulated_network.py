@@ -52,7 +52,7 @@ def test_cut_link_loses_messages_in_flight() -> None:
     run["a"].cut_link()
     run.go(30.0)
     assert heard(run) == before
-    run["a"].mend_link()
+    run["a"].restore_link()
     run.go(30.0)
     assert heard(run) > before
 

@@ -1,7 +1,11 @@
-"""What `atoll doctor --device` runs: a small real run with the device, and a timing of each stage.
+"""Tests that Atoll works on a device such as a GPU, for `atoll doctor --device`.
 
-Under torchrun, all processes call these functions, and together they are one site. The other site
-is a child process on the CPU: `python -m atoll.demo.device_trial INVITE`.
+`train_beside_cpu` runs a small real run with two sites, one on the device and one on the CPU.
+`time_stages` measures how long it takes to *cut* a fragment (compute and encode its
+pseudo-gradient) and to *install* a merged version.
+
+Under torchrun, all processes call these functions, and together they are the device's site. The CPU
+site is a child process: `python -m atoll.demo.device_trial INVITE`.
 """
 
 from __future__ import annotations
@@ -50,42 +54,44 @@ WIDTH, RUN_STEPS, STEP_S = 40, 400, 0.03
 RESTART_AT = 0.3
 """The share of the run after which the device's site restarts."""
 SAMPLE_SHAPE = (6144, 4096)
-"""Each process's part of the fragment that is timed. Larger ones take proportionally longer."""
+"""The shape of each process's shard of the timed fragment. Times scale with the size."""
 LIMIT_S = 300.0
 OPTIONS = SiteOptions(join_s=LIMIT_S, max_alone_s=30.0)
 
 
 class TrialError(ValueError):
-    """The trial couldn't be made, or went wrong."""
+    """The device can't be used, or the test run on it has failed."""
 
     retryable = False
 
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """How the small run ended."""
+    """The result of the small run at the device's site."""
 
     first_loss: float
     last_loss: float
     digest: str
+    """The SHA-256 of the final model's parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timed:
-    """Seconds per parameter of a model that is sharded over these processes."""
+    """Measured times, in seconds per parameter of a model that is sharded over these processes."""
 
     cut_s: float
+    """The wall-clock time of a cut."""
     install_s: float
-    """These two are the time that passes."""
+    """The wall-clock time of an install."""
     stages_s: dict[str, float]
-    """Processor time in the first process."""
+    """The first process's CPU time for each stage of a cut and an install."""
     why_slow: str
     """Why the fused kernels couldn't be used; empty if they could."""
 
 
 @contextmanager
 def on_device(name: str) -> Iterator[torch.device]:
-    """This process's device, with torch.distributed set up if torchrun started it."""
+    """Yield this process's device. Under torchrun, also set up torch.distributed."""
     try:
         device = torch.device(name)
         if ":" not in name and "LOCAL_RANK" in os.environ and has_streams(device):
@@ -106,8 +112,10 @@ def on_device(name: str) -> Iterator[torch.device]:
 
 
 def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
-    """Train on the device and on the CPU in one run. Returns the result, and the digest of the CPU
-    site's model. Only the first process knows the latter.
+    """Train on the device and on the CPU in one run.
+
+    Returns the device's result, and the digest of the CPU site's final model. Under torchrun, that
+    digest is empty except on rank 0.
     """
     if dist.is_initialized() and dist.get_rank() > 0:
         return train(device, "the first process has the invite"), ""
@@ -118,20 +126,24 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
         _start(stack, log, "atoll", "init", folder, "--steps", RUN_STEPS, *where).wait()
         _start(stack, log, "atoll", "syncer", folder)
         invite = str(RunFolder(folder).invite)
-        said = _start(stack, log, __name__, invite).stdout
-        assert said is not None
+        cpu_output = _start(stack, log, __name__, invite).stdout
+        assert cpu_output is not None
 
-        def hear() -> str:
-            line = said.readline()
+        def read_line() -> str:
+            line = cpu_output.readline()
             if not line:
                 log.seek(0)
                 raise TrialError(f"the site on the CPU has failed: {log.read()[-600:]}")
             return line.strip()
 
-        return train(device, invite, hear), hear()
+        return train(device, invite, read_line), read_line()
 
 
 def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Popen[str]:
+    """Start `python -m ARGUMENTS`, which is killed when `stack` closes.
+
+    The CPU site's stdout is a pipe. All other output goes to `log`.
+    """
     environment = {key: value for key, value in os.environ.items() if key != "WORLD_SIZE"}
     command = [sys.executable, "-m", *map(str, arguments)]
     out = subprocess.PIPE if __name__ in arguments else log
@@ -141,9 +153,11 @@ def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Pop
     return child
 
 
-class _Student:
-    """Learns to reverse a vector. With several processes, the fp32 layer is sharded and the bf16
-    layer is replicated, so that both ways to install a version are used.
+class _TrialTrainer:
+    """A tiny model that learns to reverse a vector, with its optimizer and its batches.
+
+    With several processes, the fp32 layer is sharded and the bf16 layer is replicated, so that both
+    ways to install a version are tested.
     """
 
     def __init__(self, device: torch.device):
@@ -156,15 +170,16 @@ class _Student:
             fully_shard(layers[0], mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
         groups = [{"params": layer.parameters()} for layer in layers]
         self.optimizer = torch.optim.AdamW(groups, 0.01, fused=True)  # the Trainer's default
-        self._dice = torch.Generator()  # the same batches everywhere keep the replicas equal
+        self._generator = torch.Generator()  # the same batches everywhere keep the replicas equal
 
     def loss(self) -> Tensor:
-        inputs = torch.randn(64, WIDTH, generator=self._dice).to(self.device)
+        inputs = torch.randn(64, WIDTH, generator=self._generator).to(self.device)
         outputs = self.model[1](self.model[0](inputs).bfloat16())
         found: Tensor = (outputs - inputs.flip(1)).square().mean()
         return found
 
     def step(self, learner: Learner) -> bool:
+        """Take a training step. Returns whether to keep training."""
         loss = self.loss()
         loss.backward()  # type: ignore[no-untyped-call]
         self.optimizer.step()
@@ -192,59 +207,63 @@ def train(
     """Train for a while, restart with a new model and optimizer, evaluate, and train to the end."""
     with tempfile.TemporaryDirectory(prefix="atoll-") as folder:
         options = replace(OPTIONS, checkpoint=Path(folder))
-        student = _Student(device)
-        first_loss = student.score()
-        with _join(student, invite, "device", options) as learner:
+        trainer = _TrialTrainer(device)
+        first_loss = trainer.score()
+        with _join(trainer, invite, "device", options) as learner:
             on_joined()
-            while student.step(learner) and learner.progress < RESTART_AT:
+            while trainer.step(learner) and learner.progress < RESTART_AT:
                 pass
             learner.close(why="it restarts", is_done=False)
-        student = _Student(device)
-        with _join(student, invite, "device", options) as learner:
-            is_on = student.step(learner)
-            _check_evaluation(student, learner, first_loss)
+        trainer = _TrialTrainer(device)
+        with _join(trainer, invite, "device", options) as learner:
+            is_on = trainer.step(learner)
+            _check_evaluation(trainer, learner, first_loss)
             if is_on:
-                _train_to_the_end(student, learner)
-    return Trained(first_loss, student.score(), student.digest())
+                _train_to_the_end(trainer, learner)
+    return Trained(first_loss, trainer.score(), trainer.digest())
 
 
-def _join(student: _Student, invite: str, name: str, options: SiteOptions) -> Learner:
+def _join(trainer: _TrialTrainer, invite: str, name: str, options: SiteOptions) -> Learner:
     logging.getLogger("atoll").addHandler(logging.NullHandler())
-    return join(student.model, student.optimizer, invite=invite, name=name, options=options)
+    return join(trainer.model, trainer.optimizer, invite=invite, name=name, options=options)
 
 
-def _check_evaluation(student: _Student, learner: Learner, first_loss: float) -> None:
-    own = student.digest()
+def _check_evaluation(trainer: _TrialTrainer, learner: Learner, first_loss: float) -> None:
+    """Check that `learner.merged()` loads a trained model, then restores the site's weights."""
+    own = trainer.digest()
     with learner.merged():
-        loss = student.score()
+        loss = trainer.score()
     if not loss < first_loss:
         raise TrialError(f"after a restart, the merged model is no better than at first: {loss:g}")
-    if student.digest() != own:
+    if trainer.digest() != own:
         raise TrialError("evaluating the merged model has changed this site's own")
 
 
-def _train_to_the_end(student: _Student, learner: Learner) -> None:
-    while student.step(learner):
+def _train_to_the_end(trainer: _TrialTrainer, learner: Learner) -> None:
+    while trainer.step(learner):
         pass
     if not learner.has_ended:
         raise TrialError(f"the run didn't reach its end: {learner.why_over}")
 
 
-def _be_the_cpu_site(invite: str) -> None:
-    """Print an empty line after joining, and the final model's digest."""
+def _run_cpu_site(invite: str) -> None:
+    """Train as the CPU site. Prints an empty line after joining, and the model's digest at the end."""
     torch.set_num_threads(1)
-    student = _Student(torch.device("cpu"))
-    with _join(student, invite, "cpu", OPTIONS) as learner:
+    trainer = _TrialTrainer(torch.device("cpu"))
+    with _join(trainer, invite, "cpu", OPTIONS) as learner:
         print(flush=True)
-        _train_to_the_end(student, learner)
-    print(student.digest())
+        _train_to_the_end(trainer, learner)
+    print(trainer.digest())
 
 
 # ---------------------------------------------------------------- timing
 
 
 def time_stages(device: torch.device, params: int) -> Timed:
-    """Cut and install one fragment a few times, as for a model of this size, without a syncer."""
+    """Time a few cuts and installs of one fragment, without a syncer, and return the fastest.
+
+    The kernels are chosen as for a model with `params` parameters.
+    """
     ranks = Ranks(LIMIT_S) if dist.is_initialized() else Alone()
     local = tensor = torch.zeros(SAMPLE_SHAPE, device=device)
     if dist.is_initialized():
@@ -287,6 +306,7 @@ def time_stages(device: torch.device, params: int) -> Timed:
 
 
 def _carry_out(operations: Operations, operation: Operation | None, channel: Channel) -> None:
+    """Run one cut or install to completion. All ranks call this; only rank 0 has `operation`."""
     if operation is not None:
         operations.order(operation)
     while not operations.ready:
@@ -305,4 +325,4 @@ def free_device_bytes(device: torch.device) -> int | None:
 
 
 if __name__ == "__main__":
-    _be_the_cpu_site(sys.argv[1])
+    _run_cpu_site(sys.argv[1])

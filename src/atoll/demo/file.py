@@ -1,9 +1,12 @@
-"""A demo file: a run file with two more tables, which only the demo reads.
+"""Reads a demo file, which is the input of `atoll demo` and `atoll chaos`.
+
+A demo file is a run file with two more tables:
 
     [train] [train.model] ...   the built-in trainer's settings (`demo/trainer/settings.py`)
     [local]                     how many learners to start, and their step time
 
-The tables become the sites' command, so the run sees a trainer like any other.
+`DemoFile.sites` turns these tables into each site's command, so the launcher treats the built-in
+trainer like any other.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class LocalSettings:
     """[local]: how the learners share this machine."""
 
     learners: Count = 3
-    """How many learners to start. It is also the default of M."""
+    """How many learners to start. It is also the default of M, the expected number of sites."""
     min_step_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
     """Minimum time per step, for small machines."""
     evaluate_every_s: Positive = 30.0
@@ -59,7 +62,10 @@ class DemoFile:
         return [f"site-{number}" for number in range(self.local.learners)]
 
     def with_leases(self) -> SyncerSettings:
-        """The run's settings, with leases that split each pass over the data among the learners."""
+        """The run's settings, extended so that the syncer divides each epoch among the learners.
+
+        The syncer does that with *leases*: blocks of samples that it assigns to one learner each.
+        """
         from atoll.demo.trainer.data import load_sources  # deferred, because it imports torch
 
         train, run = self.train, self.syncer.run
@@ -71,7 +77,7 @@ class DemoFile:
         return self.syncer.with_table("run", dataset_items=num_items, lease_items=lease_items)
 
     def sites(self, folder: RunFolder) -> SitesFile:
-        """What to start for a run in this folder."""
+        """The launcher's description of this run: one local site per learner, writing to `folder`."""
         own = RunFolder(folder.root.absolute())
         command = [sys.executable, "-P", "-m", "atoll", "learner", *words_of(table_of(self.train))]
         command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(own.tapes)]

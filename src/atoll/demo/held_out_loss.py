@@ -21,7 +21,10 @@ POLL_S = 10.0
 
 
 class PublishedLoss:
-    """Measures the loss, and keeps the `first` (initial weights), `best` and `last` values."""
+    """Measures the held-out loss of the run's newest merged model.
+
+    It keeps the `first` loss (of the initial weights), the `best` and the `last`.
+    """
 
     def __init__(self, folder: RunFolder, train: TrainSettings):
         torch.set_num_threads(1)  # the learners need the other cores
@@ -34,7 +37,7 @@ class PublishedLoss:
         self.first = self.best = self.last = self._evaluate()
 
     def measure(self) -> float:
-        """Measure the newest versions. Raises LinkError if they can't be read."""
+        """Load the newest merged model, and return its loss. Raises LinkError if it can't be read."""
         with follow_run(read_invite(self._folder.invite), files=self._folder.blobs()) as follower:
             follower.poll(POLL_S)
             follower.load_into(tensors_of(self._model))

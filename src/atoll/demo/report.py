@@ -1,10 +1,8 @@
-"""The report on how a run went. Its figures come from the syncer's history and the tapes.
+"""Builds the final report of `atoll demo` and `atoll chaos`.
 
-*Goodput* is the share of the learners' time that went into steps that were merged, as on the run's
-page. Downtime and dropped work reduce it.
-*Participation* is the share of the live learners that took part in an average merge.
-`bytes_data_parallel` is the traffic that averaging bf16 gradients after every step would cause:
-each learner would send and receive 2 (M - 1) / M times the size of the gradient.
+The metrics come from the syncer's history, and from the *tapes*: the recordings of every event and
+decision of the syncer and the learners. A fault has *healed* once new work from its target has been
+merged.
 """
 
 from __future__ import annotations
@@ -48,10 +46,10 @@ class Fault:
     kind: str
     at_s: float = -1.0
     over_s: float = -1.0
+    """When the fault ended."""
     heal_s: float = -1.0
-    """How long it took until new work was merged. Work counts as new if it arrived after the fault
-    ended. After a learner is killed, it has to come from the restarted process.
-    """
+    """How long after `at_s` new work was merged. Work counts as new if it arrived after the fault
+    ended. After a learner is killed, the work has to come from the restarted process."""
 
 
 @dataclass(slots=True)
@@ -62,7 +60,10 @@ class Report:
     run_dir: str
     seconds: float
     goodput: float
+    """The share of the learners' time that went into steps that were merged, as on the dashboard.
+    Downtime and dropped work reduce it."""
     participation: float
+    """The share of the live learners that took part in an average merge."""
     faults: int
     healed: int
     loss_first: float
@@ -72,14 +73,21 @@ class Report:
     tokens_merged: int
     merges: int
     ledger_balanced: bool
+    """Whether the tapes pass the ledger check, which accounts for the tokens that were trained."""
     verified: bool
+    """Whether the tapes pass all checks of `atoll verify`."""
     bytes_up: int
     bytes_down: int
     bytes_data_parallel: int
+    """The traffic that averaging bf16 gradients after every step would cause: each of M learners
+    would send and receive 2 (M - 1) / M times the size of the gradient."""
     parameters: int
     data: str
+    """A description of the training data."""
     data_passes: int = 0
+    """The run's epoch counter at its end."""
     repeated_items: int = 0
+    """The samples in leased blocks that were handed out again after a site had begun them."""
     checks_failed: list[str] = field(default_factory=list)
     fault_list: list[Fault] = field(default_factory=list)
 
@@ -95,7 +103,7 @@ class Report:
         return is_ruined(self.loss_last, self.loss_best)
 
     def write(self, path: Path) -> None:
-        """Write it as JSON."""
+        """Write the report as JSON."""
         write_whole(path, json.dumps(asdict(self), indent=2) + "\n")
 
     @staticmethod
@@ -107,7 +115,7 @@ class Report:
 def build_report(
     folder: RunFolder, file: DemoFile, published: PublishedLoss, faults: list[Fault]
 ) -> Report:
-    """Collect all figures, and verify the tapes."""
+    """Collect all metrics, and verify the tapes."""
     past = load_history(folder.blobs())
     status, last = past.status, past.points[-1] if past.points else Point(past.at)
     learners, trained = file.local.learners, last.trained
@@ -143,7 +151,10 @@ def build_report(
 
 
 def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
-    """Set `heal_s` for each fault that the syncer's tapes show has healed."""
+    """Set `heal_s` for each fault that has healed, by reading the syncer's tapes in order.
+
+    `began_s` is the monotonic time at which the run's processes were started.
+    """
     coming = [fault for fault in faults if fault.at_s >= 0]
     coming.sort(key=lambda fault: -fault.at_s)  # the next one is last
     unhealed: list[tuple[Fault, int]] = []

@@ -1,4 +1,8 @@
-"""Follows a demo: measures its loss, lets it be disturbed, and writes its report."""
+"""Runs a demo through the launcher, measures its held-out loss, and writes its report.
+
+Both `atoll demo` and `atoll chaos` use a `Session`. They inject their faults through its `disturb`
+callback.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +31,16 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Session:
-    """`disturb` is called several times a second, and may kill processes."""
+    """One demo run. Iterate over `run`, then call `report`."""
 
     file: DemoFile
     launch: Launch
     disturb: Callable[[Session], None] = lambda _: None
+    """Called several times a second during the run. It may inject faults, for example by `kill`."""
     faults: list[Fault] = field(default_factory=list)
     """The injected faults."""
     published: PublishedLoss | None = None
+    """Measures the loss. It is created on first use."""
     _measure_at_s: float | None = None
     _has_seen_end: bool = False
 
@@ -53,7 +59,7 @@ class Session:
                 yield progress
 
     def _measure_if_due(self, progress: Progress) -> None:
-        """Measure at regular times, and once more at the run's end."""
+        """Measure the loss at regular intervals, and once more at the run's end."""
         next_s = time.monotonic() + self.file.local.evaluate_every_s
         if self._measure_at_s is None:
             self._measure_at_s = next_s
@@ -74,7 +80,7 @@ class Session:
         self.launch.say(learner, "was killed on purpose (SIGKILL)")
 
     def measure_loss(self, progress: Progress) -> None:
-        """Measure the loss of the merged model, and show it on the run's page."""
+        """Measure the loss of the merged model, and show it on the dashboard."""
         try:
             loss = self._published().measure()
         except LinkError as error:
@@ -91,7 +97,7 @@ class Session:
         return self.published
 
     def report(self) -> Report:
-        """Write the report, unless the run was over before. Call it after `run`."""
+        """Write and return the report, or return the existing one. Call this after `run`."""
         if self.folder.report.exists():
             return Report.read(self.folder.report)
         if self.faults:

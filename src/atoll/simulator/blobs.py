@@ -1,4 +1,4 @@
-"""A store in memory, for simulations and tests."""
+"""An in-memory implementation of the `Blobs` store interface, for simulations and tests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from atoll.common.store.interface import ANY, Body
 
 
 class MemoryBlobs:
-    """Keeps everything in one dictionary. Threads may share it."""
+    """A `Blobs` store that keeps all blobs in a dictionary. It is thread-safe."""
 
     poll_s = 0.002
 
@@ -18,7 +18,7 @@ class MemoryBlobs:
         self._lock = threading.Lock()
 
     def create(self, name: str, body: Body) -> bool:
-        """See `Blobs`."""
+        """Store a blob. Returns False, and changes nothing, if the name already exists."""
         with self._lock:
             if name in self._bodies:
                 return False
@@ -26,18 +26,18 @@ class MemoryBlobs:
             return True
 
     def get(self, name: str, max_bytes: int = ANY) -> bytes | None:
-        """See `Blobs`."""
+        """Return a blob: None if it doesn't exist, and b"" if it is larger than `max_bytes`."""
         body = self._bodies.get(name)
         return b"" if body and len(body) > max_bytes else body
 
     def names(self, folder: str, after: str = "", most: int = ANY) -> list[str]:
-        """See `Blobs`."""
+        """Return the first `most` names under `folder` that sort after `after`, in order."""
         with self._lock:
             below = f"{folder}/" if folder else ""
             return sorted(n for n in self._bodies if n.startswith(below) and n > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:
-        """See `Blobs`."""
+        """Delete the named blobs. Names that don't exist are ignored."""
         with self._lock:
             for name in names:
                 self._bodies.pop(name, None)

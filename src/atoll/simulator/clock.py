@@ -1,6 +1,7 @@
-"""Virtual time: a queue of actions, which always run in the same order.
+"""The simulator's virtual clock: a queue of scheduled actions that always run in the same order.
 
-Actions for the same time run by priority, then in the order in which they were scheduled.
+Actions for the same time run by priority (lowest first), then in the order in which they were
+scheduled. This makes every simulation reproducible.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class Clock:
     _sequence: int = 0
 
     def at(self, time_s: float, action: Callable[[], None], priority: int = 0) -> None:
-        """Run `action` at `time_s`, or now if that has passed."""
+        """Run `action` at `time_s`, or at the current time if `time_s` is in the past."""
         self._sequence += 1
         entry = (max(time_s, self.now_s), priority, self._sequence, action)
         heapq.heappush(self._heap, entry)

@@ -1,7 +1,11 @@
-"""What the parts of a run cost, by the benchmarks. `prediction.py` scales these to a run.
+"""Measured CPU and memory costs of the syncer and the learners, per byte or per parameter.
 
-Times are processor seconds on one AVX2 core of an AMD EPYC. `tests/simulator/test_prediction.py`
-checks them against the results in `benchmarks/results/`.
+`prediction.py` multiplies these by the size of a run, for `atoll plan`. Times are CPU seconds on
+one AVX2 core of an AMD EPYC. Each section names the benchmark that measured its constants, and
+`tests/simulator/test_prediction.py` checks them against the results in `benchmarks/results/`.
+
+A *full copy* holds all values of a version of the model. An *increment* holds only the change from
+the previous version.
 """
 
 from __future__ import annotations
@@ -13,43 +17,45 @@ from atoll.tensors.sizes import Needs, process_needs
 # ---------------------------------------------------------------- benchmarks/large_syncer.py
 
 RECEIVE_S, SERVE_S = 1.7e-9, 1.0e-9
-"""Per byte that a merger receives or sends, with TLS."""
+"""CPU time per byte that a merger process receives or sends, with TLS."""
 DECIDE_S = 0.2e-9
-"""Per byte in either direction, for the syncer itself: it lets in each request for a tile."""
+"""CPU time of the syncer's main process, which authorizes each request, per byte transferred."""
 STEP_S, ADD_S = 2.2e-9, 0.4e-9
-"""Per parameter merged, and per parameter and pseudo-gradient. `rda` reads each twice. The
-benchmark measures their sum for four learners; the split is an estimate.
-"""
+"""CPU time of a merge: per parameter, and per parameter of each pseudo-gradient. The `rda` rule
+reads each pseudo-gradient twice. The benchmark measures the total for four learners; the split is
+an estimate."""
 START_S = 11.5e-9
-"""Per parameter, to receive and store version 0 in bf16."""
+"""CPU time per parameter to receive and store version 0 (the initial weights) in bf16."""
 PROCESS_BYTES = 400_000_000
-"""The memory of the syncer, and of each merger process, without state and uploads."""
+"""The base memory of the syncer and of each merger process, without merge state and uploads."""
 
 # ---------------------------------------------------------------- benchmarks/default_costs.py
 
 READ_S, REPLAY_S = 4.5e-9, 0.85e-9
-"""Per parameter, to read and check a full copy, and to do so with an increment and add it. The
-benchmark `late` measures their sum for 12 increments; the split is an estimate."""
+"""CPU time per parameter to read and verify a full copy, and to read, verify and add an increment.
+The benchmark `late` measures the total for 12 increments; the split is an estimate."""
 WRITE_S = 36e-9
-"""Per parameter, for what else a full copy costs in the benchmark `snapshots`, such as writing."""
+"""The remaining CPU time per parameter of a full copy in the benchmark `snapshots`, such as the
+time to write it."""
 
 # ---------------------------------------------------------------- benchmarks/large_island.py
 
 LEARNER_S = 9e-9
-"""Per parameter merged: a site encodes, sends, receives and decodes it. Its GPUs do the rest."""
+"""A site's CPU time per merged parameter, to encode, send, receive and decode it."""
 FIRST_PROCESS_S = 3e-9
-"""The part of that which isn't divided among its processes: TLS, digests and passing tiles on."""
+"""The part of `LEARNER_S` that the site's first process does alone: TLS, digests, and forwarding
+data to the other processes."""
 
 # ---------------------------------------------------------------- large_syncer.py --rule lifted
 
 LIFTED_S = 2.2e-11
-"""Per parameter and unit of the model's width."""
+"""The extra CPU time of the `lifted` merge rule, per parameter and unit of the model's width."""
 LIFTED_BYTES = 24
-"""The memory for each parameter of a matrix that is being lifted."""
+"""The memory that the `lifted` rule needs per parameter of the matrix that it is working on."""
 
 
 def merge_s(params: int, num_learners: int, rule: Rule) -> float:
-    """The time to merge every parameter of a model once."""
+    """The CPU time to merge every parameter of a model once."""
     each_s = STEP_S + num_learners * ADD_S * (2 if rule == "rda" else 1)
     if rule == "lifted":
         # The usual transformer has 12 * width^2 parameters in each of width / 128 layers.
@@ -58,7 +64,10 @@ def merge_s(params: int, num_learners: int, rule: Rule) -> float:
 
 
 def needs_per_gpu(params: int, P: int, num_gpus: int, value_bytes: int, codec: Codec) -> Needs:
-    """For a model that is sharded over the GPUs, with this many bytes per trained value."""
+    """The memory that Atoll adds to each process of a site whose model is sharded over its GPUs.
+
+    `P` is the number of fragments, and `value_bytes` is the size of one trained value.
+    """
     owned = ceil_div(params, num_gpus)
     buffer_bytes = value_bytes * ceil_div(owned, P)
     return process_needs(owned, value_bytes * owned, buffer_bytes, owned, has_gpu=True, codec=codec)

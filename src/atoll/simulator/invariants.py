@@ -1,7 +1,8 @@
-"""Checks of a core's state that must hold after every event.
+"""Consistency checks on the cores' state, which `World` runs after every simulated event.
 
-Each check returns a list of problems, as sentences. `common/observe/tape/checks.py` has one more,
-`check_learner`. `TrainedItems` checks that a whole run trains every item of its data.
+Each `check_` function returns a description of every violation that it finds, or an empty list.
+`common/observe/tape/checks.py` has further checks, such as `check_learner`, which also apply to
+recordings of real runs. `TrainedSamples` checks that a whole run skips no sample of its dataset.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from atoll.core.workload.leases import LeaseBook
 
 
 class Violation(AssertionError):
-    """Something happened that must never happen."""
+    """An invariant doesn't hold, which means that there is a bug in a core."""
 
 
 def require(party: str, wrong: list[str]) -> None:
-    """Raise Violation if a check found problems."""
+    """Raise Violation if the list `wrong` isn't empty. `party` is a learner's name or "syncer"."""
     if wrong:
         raise Violation(f"{party}: " + "; ".join(wrong))
 
 
 def check_syncer(state: SyncerState) -> list[str]:
-    """Rounds, merges and waiting pseudo-gradients fit together, and running counts are right.
+    """Check that the syncer's rounds, merges, pseudo-gradients and cached counts are consistent.
 
     That no work is merged twice is checked in `common/observe/tape/checks.py`.
     """
@@ -47,10 +48,10 @@ def check_syncer(state: SyncerState) -> list[str]:
 
 
 def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
-    """A learner has the current state of the run, or will get it with the next news.
+    """Check that a learner knows each fragment's state, or will get it in a later `News` message.
 
-    Call it after the learner has handled news. It finds changes that weren't marked as such: see
-    `news.py`.
+    Call this after the learner has handled a `News` message. It finds changes that the syncer
+    forgot to stamp, and so would never send: see `core/method/news.py`.
     """
     member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.heard
     if member is None or learner.epoch != syncer.epoch or learner.phase in (LEAVING, OVER):
@@ -85,7 +86,7 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
             wrong.append(f"fragment {number} keeps {pseudo_gradient.id} under {name}")
     for name, mark in fragment.marks.items():
         if mark.version > fragment.version:
-            wrong.append(f"fragment {number} has a mark from the future: {name}")
+            wrong.append(f"fragment {number} has a merge from the future: {name}")
     round = fragment.round
     if round is not None:
         twice = fragment.fallback.keys() & round.arrived.keys()
@@ -100,18 +101,23 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
 
 
 @dataclass(slots=True)
-class TrainedItems:
-    """For each place in the run's order, who trained it: learner, life, and its tokens by then."""
+class TrainedSamples:
+    """Records which samples of a leased dataset have been trained on, to find any that are skipped.
+
+    A *lease* gives a site a block of samples. Samples are identified by their *place*, which is
+    their position in the run's order of the dataset.
+    """
 
     items: dict[int, list[tuple[str, int, int]]] = field(default_factory=dict)
+    """For each place, who trained on it: the learner, its incarnation, and its token count then."""
 
     def trained(self, learner: str, incarnation: int, tokens: int, places: list[int]) -> None:
-        """Note that a step trained these items."""
+        """Record that a step has trained on the samples at these places."""
         for place in places:
             self.items.setdefault(place, []).append((learner, incarnation, tokens))
 
-    def lost_items(self, book: LeaseBook) -> list[int]:
-        """The places that nobody has trained, and that nobody will get."""
+    def lost_samples(self, book: LeaseBook) -> list[int]:
+        """The places that were never trained on, although their lease is over and wasn't returned."""
         held = [lease.blocks for leases in book.by_life.values() for lease in leases]
         done = sorted({*range(book.num_dealt)}.difference(book.returned, *held))
         places = (at for block in done for at in book.places_of(range(block, block + 1)))

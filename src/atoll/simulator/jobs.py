@@ -1,7 +1,8 @@
-"""Plays a whole training job with default settings, at its real size and speed.
+"""Simulates a whole training job with default settings, at its real size and speed.
 
-`atoll plan` and `benchmarks/jobs.py` are built on this. The cores are the real ones, so whatever
-they decide about rounds, links and the end of a run shows in the result. Nothing fails here.
+`atoll plan` (`prediction.py`) and `benchmarks/jobs.py` use this to find out how long a run and its
+rounds take. There are no tensors, only their sizes. The cores are the real ones, so their decisions
+about rounds, links and the end of the run show in the result. No failures are injected.
 """
 
 from __future__ import annotations
@@ -27,62 +28,67 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 ENOUGH_STEPS, ENOUGH_ROUNDS = 600, 3
-"""After this many, a run has found its sync interval, and the rest can be extrapolated."""
-MOST_EVENTS = 80_000
-"""They take about five seconds."""
+"""After this many steps and rounds, the sync interval has settled and we can extrapolate."""
+MAX_EVENTS = 80_000
+"""The limit on the events that are simulated before extrapolating. They take about five seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainingJob:
-    """A run's length is `steps` of the largest batch, or else `tokens`."""
+    """The job to simulate. Its length is `steps` steps of the largest batch, or else `tokens`."""
 
     params: int
-    """How many are trained."""
+    """The number of trainable parameters."""
     sites: tuple[SiteSpec, ...]
     step_tokens: dict[str, int] = field(hash=False)
-    """For each island."""
+    """The tokens in one optimizer step, by site name."""
     steps: int = 0
     tokens: int = 0
     is_new: bool = False
+    """Whether the model starts from random weights. Otherwise the job is a fine-tune."""
     dtype: Codec = "bf16"
     merging_s: float = 0.0
     """How long the syncer needs to merge every fragment once."""
     storing_s: float = 0.0
-    """How long it needs to store all of version 0."""
+    """How long the syncer needs to store all of version 0 (the initial weights)."""
     syncer_link: Link = field(default_factory=Link)
 
 
 class Trainers(Payload):
-    """Sites that run the same config on the same data, each with its own batch."""
+    """The payload for sites that run the same config on the same data, each at its batch size."""
 
     def __init__(self, job: TrainingJob) -> None:
         super().__init__()
         self._job = job
         self.merged_steps: Counter[tuple[str, int]] = Counter()
-        """By site and fragment."""
+        """How many steps have been merged, by site name and fragment number."""
 
     def plan(self, learner: str) -> Plan:
-        """See `Payload`."""
+        """The plan of a site that has the job's length and the same data as all other sites."""
         job = Job(Data(self._job.step_tokens[learner], digest="same"), steps=self._job.steps)
         return Plan.of(job)
 
     def training(self, learner: str) -> str:
-        """See `Payload`."""
+        """The kind of training: a new model or a fine-tune."""
         return NEW_MODEL if self._job.is_new else FINE_TUNE
 
     def step(self, learner: str) -> int:
-        """See `Payload`."""
+        """Return the number of tokens in one step of this site."""
         return self._job.step_tokens[learner]
 
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
-        """See `Payload`."""
+        """Count the steps in a merge. Returns the digest of the new version."""
         for term in order.terms:
             self.merged_steps[term.learner, order.fragment] += term.pseudo_gradient.steps
         return super().merge(order, bodies)
 
 
 class PlayedJob:
-    """Call `play`, or `play_enough`. With `beat_s`, slow steps take fewer events to simulate."""
+    """A simulation of a `TrainingJob`. Call `play` or `play_enough`, then read the results.
+
+    `beat_s` lengthens the time between heartbeats, so that slow steps take fewer events to
+    simulate.
+    """
 
     def __init__(self, job: TrainingJob, seed: int = 0, beat_s: float = 0.0) -> None:
         self.job, self.trainers = job, Trainers(job)
@@ -117,38 +123,40 @@ class PlayedJob:
         self.start_s = 0.0
         """When version 0 was saved, and every site that wasn't too slow had begun to train."""
         self.skipped_s = 0.0
-        """The time that `play_enough` has extrapolated."""
+        """The time that `play_enough` has extrapolated instead of simulating it."""
         self.interval, self.tau = SyncInterval(), 1
-        """Those of the last round in which no site was missing or catching up."""
+        """The sync interval, and tau (the steps from a fragment's call to its install), of the last
+        round in which no site was missing or catching up."""
         self.world.recorders.append(self._note_round)
 
     def _note_round(self, party: str, now_s: float, event: object, effects: list[Effect]) -> None:
+        """Update `interval` and `tau` whenever a pseudo-gradient arrives at the syncer."""
         if not isinstance(event, Arrived):
             return
         state = self.world.syncer.core.state
         round, link = state.fragments[event.pseudo_gradient.fragment].round, state.interval.link
-        is_passing = state.interval.is_awaiting or (link is not None and link.is_catching_up)
-        if not (is_passing and self.interval.steps):
+        is_transient = state.interval.is_awaiting or (link is not None and link.is_catching_up)
+        if not (is_transient and self.interval.steps):
             self.interval, self.tau = state.interval, round.tau if round else self.tau
 
     @property
     def took_s(self) -> float:
-        """Until the last site that counts had the final model."""
+        """The run's duration, until every site that isn't too slow had the final model."""
         return self.world.clock.now_s + self.skipped_s
 
     def play(self) -> PlayedJob:
-        """Play the job to its end."""
-        self._begin(math.inf)
+        """Simulate the whole job."""
+        self._run_until_training(math.inf)
         self.world.run_until(self._is_over, math.inf)
         return self
 
     def play_enough(self) -> PlayedJob:
-        """Play the beginning and the end, and extrapolate what lies between them."""
+        """Simulate the beginning and the end of the job, and extrapolate the time between them."""
         world, state = self.world, self.world.syncer.core.state
-        self._begin(MOST_EVENTS)
+        self._run_until_training(MAX_EVENTS)
 
         def has_seen_enough() -> bool:
-            if state.phase != TRAINING or world.counts.events > MOST_EVENTS:
+            if state.phase != TRAINING or world.counts.events > MAX_EVENTS:
                 return True
             num_steps = sum(node.step for node in world.learners.values())
             has_rounds = state.tally.merges >= ENOUGH_ROUNDS * world.settings.P
@@ -156,36 +164,38 @@ class PlayedJob:
 
         world.run_until(has_seen_enough, math.inf)
         if state.phase in (INITIAL, TRAINING):
-            tokens_s = sum(self._tokens_s(spec) for spec in self._counting())
+            tokens_s = sum(self._tokens_s(spec) for spec in self._counted_sites())
             left = state.workload.length.total(world.run) - state.workload.progress
             self.skipped_s = max(0.0, left) / tokens_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
-        world.run_until(lambda: self._is_over() or world.counts.events > 2 * MOST_EVENTS, math.inf)
+        world.run_until(lambda: self._is_over() or world.counts.events > 2 * MAX_EVENTS, math.inf)
         return self
 
-    def _begin(self, most_events: float) -> None:
+    def _run_until_training(self, max_events: float) -> None:
         world, state = self.world, self.world.syncer.core.state
 
         def has_begun() -> bool:
-            phases = (world.learners[spec.name].core.state.phase for spec in self._counting())
+            phases = (world.learners[spec.name].core.state.phase for spec in self._counted_sites())
             is_training = state.phase != INITIAL and all(phase == TRAINING for phase in phases)
             is_ending = state.phase not in (INITIAL, TRAINING)
-            return is_training or is_ending or world.counts.events > most_events
+            return is_training or is_ending or world.counts.events > max_events
 
         world.run_until(has_begun, math.inf)
         self.start_s = world.clock.now_s
 
-    def _counting(self) -> list[SiteSpec]:
+    def _counted_sites(self) -> list[SiteSpec]:
+        """The sites that rounds wait for: all except those whose link is too slow."""
         too_slow = self.world.syncer.core.state.interval.too_slow
         return [spec for spec in self.job.sites if spec.name not in too_slow]
 
     def _tokens_s(self, spec: SiteSpec) -> float:
+        """A site's throughput in tokens per second, including its pauses."""
         pauses_s = sum(for_s / steps for steps, for_s in spec.pauses)
         return self.job.step_tokens[spec.name] / (spec.step_s + pauses_s)
 
     def _is_over(self) -> bool:
-        """A site that is still loading isn't waited for."""
+        """Whether the run is over at all counted sites, ignoring those that never took a step."""
         if self.world.syncer.core.state.phase in (INITIAL, TRAINING):
             return False
-        nodes = (self.world.learners[spec.name] for spec in self._counting())
+        nodes = (self.world.learners[spec.name] for spec in self._counted_sites())
         return all(node.core.state.phase == OVER or not node.step for node in nodes)

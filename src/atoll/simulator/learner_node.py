@@ -1,4 +1,13 @@
-"""A simulated learner: its training loop, and the driver of its core."""
+"""A simulated learner: a training loop, and a driver that carries out the real core's effects.
+
+`World` creates one `LearnerNode` per site. Tests and `atoll.simulate` inject faults through methods
+such as `kill`, `freeze` and `cut_link`.
+
+The model may only be touched at a *boundary*, which is the moment between two optimizer steps.
+There the loop carries out the core's orders: a *cut* copies a fragment to compute its
+pseudo-gradient, and an *install* writes a merged version into the model. Each order first needs one
+of a few buffers. Uploads and downloads run in the background, while the loop keeps training.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +31,32 @@ if TYPE_CHECKING:
 
 RECONNECT_S = 0.5
 MEASURED_AFTER_S = 5.0
-"""A real driver knows a link's speed after a few tiles. Here a fragment travels in one piece."""
+"""How long after a transfer begins its speed is reported, at the latest. A real driver knows the
+speed long before a large fragment has arrived."""
 READ_OWN_S = 1.0
-IDLE_CROSSING_S = 0.001
+"""How long it takes to read the site's pretrained weights, in addition to the coding time."""
+IDLE_BOUNDARY_S = 0.001
 """The time between two boundaries while the loop takes no steps."""
 UNLIMITED_BYTES_S = 10**12
 LEASES_AHEAD = 2
-ITEMS_PER_STEP = 4
-"""Items of the data set that a simulated step trains on."""
+"""How many leases (blocks of the dataset) the loop asks for in advance."""
+SAMPLES_PER_STEP = 4
+"""The number of leased samples that a simulated step trains on."""
 
 
 class LearnerNode:
-    """One island. If its process is killed, a new one can start under the same name.
+    """One simulated site. If its process is killed, a new one can start under the same name.
 
-    `studies/chips/fleet.py` overrides some methods of the training loop.
+    `studies/chips/fleet.py` and some tests override methods of the training loop.
     """
 
     def __init__(self, world: World, spec: SiteSpec):
         self.world = world
         self.spec = spec
         self.name = spec.name
-        self.dice = random.Random(f"messages {world.conditions.seed} {spec.name}")
-        self.step_dice = random.Random(f"steps {world.conditions.seed} {spec.name}")
+        self.rng = random.Random(f"messages {world.conditions.seed} {spec.name}")
+        """Random numbers for the link. Step times have their own generator, `step_rng`."""
+        self.step_rng = random.Random(f"steps {world.conditions.seed} {spec.name}")
         self.process_number = 0
         self.alive = False
         self.link_up = True
@@ -51,7 +64,7 @@ class LearnerNode:
         self.next_defect = ""
         """What is wrong with the next upload: "non_finite", "checksum", "size", or nothing."""
         self.boast = 1
-        """The learner claims this many times the tokens that it has trained."""
+        """The learner multiplies its token counts by this factor. An honest learner has 1."""
         self._reset_process()
         self.sizes = world.conditions.sizes
         self.up, self.down = Lane(), Lane()
@@ -59,30 +72,36 @@ class LearnerNode:
     # ------------------------------------------------------------ the process
 
     def _reset_process(self) -> None:
-        """Set everything that doesn't outlive a process."""
+        """Reset all state that is lost when the process exits."""
         self.core = LearnerCore(self.world.settings, self.name, self.world.run.layout)
         self.frozen = False
         self.connection = 0
+        """The number of the open connection to the syncer; 0 if there is none."""
         self.queued: list[fx.CutOrder | fx.InstallOrder] = []
         """Orders that wait for a buffer. `cuts` and `installs` are ready for the next boundary."""
         self.cuts: dict[int, fx.CutOrder] = {}
         self.installs: dict[int, fx.InstallOrder] = {}
-        self.has_stopped = self._is_about_to_stop = self._is_about_to_cross = False
+        self.has_stopped = self._is_about_to_stop = self._has_idle_boundary_scheduled = False
+        """Whether the loop takes no more steps. It still carries out orders."""
         self._agreed_tokens = 0
-        """The tokens that all of its processes know of."""
+        """The token count that all of the site's processes know. It can lag a step behind `tokens`.
+        """
         self.step = 0
         self.tokens = 0
         self.step_s = 0.0
+        """The loop's smoothed estimate of its step time; 0 until it has one."""
         self.waiting: list[Callable[[], None]] = []
+        """Actions that became due while the process was frozen."""
         self.over_code = ""
+        """The reason code with which the core ended; empty while it takes part."""
         self.own_bases: set[int] = set()
-        """The fragments that it has read from its own weights, and not downloaded in full since."""
+        """The fragments whose version 0 came from the site's own weights, until a full download."""
         self.leases = LeaseReader()
         self.repeats = 0
-        """How many items it has trained on again, for lack of leased ones."""
+        """How many samples the loop has repeated because it had too few leased samples."""
 
     def start(self) -> None:
-        """Start a new process, which joins under the island's name."""
+        """Start a new process, which joins under the site's name."""
         assert not self.alive
         self.process_number += 1
         self.alive = True
@@ -93,21 +112,21 @@ class LearnerNode:
         self.tell(ev.JoinAsked(process, plan, bool(self.spec.weights), training))
 
     def kill(self) -> None:
-        """SIGKILL: the process is gone, with everything in its memory."""
+        """Simulate SIGKILL: the process is gone, with everything in its memory."""
         if not self.alive:
             return
         self.alive = False
         self.disconnect("the process is gone", told=False)
 
     def revive(self) -> None:
-        """Start a new process, unless there is one that takes part."""
+        """Start a new process, unless the current process still takes part in the run."""
         if self.core.state.phase == OVER:
             self.kill()
         if not self.alive:
             self.start()
 
     def freeze(self, for_s: float) -> None:
-        """SIGSTOP, and SIGCONT after `for_s`. Everything that arrives meanwhile waits."""
+        """Simulate SIGSTOP, and SIGCONT after `for_s`. Events are queued in between."""
         self.frozen = True
         number = self.process_number
 
@@ -121,23 +140,25 @@ class LearnerNode:
         self.world.clock.after(for_s, thaw)
 
     def stall(self, for_s: float) -> None:
-        """The loop makes no steps, but the driver keeps running."""
+        """Hang the training loop for `for_s`. The driver keeps running."""
         self.stalled_until_s = self.world.clock.now_s + for_s
 
     def evaluate(self, for_s: float) -> None:
-        """The loop announces a pause."""
+        """Pause the training loop for `for_s`, and tell the core that it is evaluating."""
         self.stall(for_s)
         self.tell(ev.Busy("evaluation"))
         self._after(for_s, lambda: self.tell(ev.BusyOver()))
 
     def leave(self, limit_s: float = 30.0) -> None:
-        """The loop ends, and the learner leaves the run."""
+        """End the training loop, and leave the run within `limit_s`."""
         if self.alive and not self.frozen and self._agreed_tokens < self.tokens:
             self._boundary()
         self.tell(ev.LeaveAsked("the loop is over", limit_s))
 
     def finish(self) -> None:
-        """The loop ends by itself. Once the learner has left, its supervisor tells the syncer."""
+        """Simulate a loop that reaches its own end: leave, then report that to the syncer, as the
+        site's supervisor would.
+        """
 
         def tell_syncer() -> None:
             syncer = self.world.syncer
@@ -150,11 +171,12 @@ class LearnerNode:
         tell_syncer()
 
     def cut_link(self) -> None:
-        """Break the link until `mend_link`."""
+        """Break the link until `restore_link`."""
         self.link_up = False
         self.disconnect("the link is cut", told=True)
 
-    def mend_link(self) -> None:
+    def restore_link(self) -> None:
+        """Repair the link after `cut_link`. The learner reconnects at its next attempt."""
         self.link_up = True
 
     # ------------------------------------------------------------ driving the core
@@ -174,7 +196,7 @@ class LearnerNode:
             self._schedule_step()
             self._after(0.0, self._boundary)
         if self._is_idle and (self.queued or self.cuts or self.installs):
-            self._cross_soon()
+            self._schedule_idle_boundary()
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
@@ -183,7 +205,7 @@ class LearnerNode:
             case fx.CutOrder() | fx.InstallOrder():
                 self.queued.append(effect)
                 if self.spec.num_processes == 1:
-                    self._make_ready(MAX_BUFFERS)
+                    self._assign_buffers(MAX_BUFFERS)
             case fx.Withdraw():
                 self.queued = [order for order in self.queued if order.fragment != effect.fragment]
                 self.cuts.pop(effect.fragment, None)
@@ -219,7 +241,7 @@ class LearnerNode:
         self._after(self._step_s(), self._loop)
 
     def _step_s(self) -> float:
-        jitter = 1 + self.spec.step_jitter * (2 * self.step_dice.random() - 1)
+        jitter = 1 + self.spec.step_jitter * (2 * self.step_rng.random() - 1)
         return self.spec.step_s * jitter
 
     def _train(self) -> int:
@@ -232,11 +254,11 @@ class LearnerNode:
 
     @property
     def _is_idle(self) -> bool:
-        """Whether the loop only waits, and so carries out orders at once."""
+        """Whether the loop isn't training, so that orders needn't wait for the end of a step."""
         return self.has_stopped or self.core.state.phase != TRAINING
 
     def _loop(self) -> None:
-        """A step ends, unless the loop is stalled."""
+        """Finish one optimizer step and schedule the next. A stalled loop only tries again later."""
         if self._is_idle:
             return
         if self.world.clock.now_s < self.stalled_until_s:
@@ -263,23 +285,25 @@ class LearnerNode:
             self._schedule_step()
 
     def _time_step(self) -> None:
-        """Like a real loop, it only knows its step time after the second step."""
+        """Update the estimate of the step time. As in a real loop, the first step isn't timed."""
         if self.step > 1:
             self.step_s = self.step_s or self.spec.step_s
             self.step_s += 0.2 * (self.spec.step_s - self.step_s)
 
-    def _cross_soon(self) -> None:
+    def _schedule_idle_boundary(self) -> None:
+        """Schedule a boundary, so that an idle loop carries out its pending orders."""
+
         def cross() -> None:
-            self._is_about_to_cross = False
+            self._has_idle_boundary_scheduled = False
             if self._is_idle and self.core.state.phase != OVER:
                 self._boundary()
 
-        if not self._is_about_to_cross:
-            self._is_about_to_cross = True
-            self._after(max(IDLE_CROSSING_S, self.stalled_until_s - self.world.clock.now_s), cross)
+        if not self._has_idle_boundary_scheduled:
+            self._has_idle_boundary_scheduled = True
+            self._after(max(IDLE_BOUNDARY_S, self.stalled_until_s - self.world.clock.now_s), cross)
 
-    def _make_ready(self, num_buffers: int) -> None:
-        """Give the next orders the buffers that are free."""
+    def _assign_buffers(self, num_buffers: int) -> None:
+        """Make queued orders ready for the next boundary, until `num_buffers` are in use."""
         while self.queued and len(self.cuts) + len(self.installs) < num_buffers:
             order = self.queued.pop(0)
             if isinstance(order, fx.CutOrder):
@@ -288,19 +312,20 @@ class LearnerNode:
                 self.installs[order.fragment] = order
 
     def _use_data(self) -> None:
-        """Note which leased items the step used. If there were too few, the loop repeated some."""
+        """Record which leased samples the step used. If there were too few, count repeats."""
         if self._reads_leases:
             state = self.core.state
-            places = self.leases.draw(state.run.leases, ITEMS_PER_STEP)
+            places = self.leases.draw(state.run.leases, SAMPLES_PER_STEP)
             life_tokens = self.tokens - state.tokens_before
             self.world.data.trained(self.name, state.incarnation, life_tokens, places)
-            self.repeats += ITEMS_PER_STEP - len(places)
+            self.repeats += SAMPLES_PER_STEP - len(places)
 
     @property
     def _reads_leases(self) -> bool:
         return self.world.run.dataset_items > 0 and self.core.state.phase != JOINING
 
     def _boundary(self, has_stepped: bool = False) -> None:
+        """Carry out the installs and cuts that are ready, and report the progress to the core."""
         for _, install in sorted(self.installs.items()):
             self.world.payload.install(self.name, install)
         cuts, installs = self._cuts_due(), tuple(sorted(self.installs))
@@ -310,9 +335,9 @@ class LearnerNode:
         is_alone = self.spec.num_processes == 1
         if is_alone or not has_stepped:
             self._agreed_tokens = self.tokens
-        # Several processes say what is ready before this boundary's buffers are free again.
+        # With several processes, the next orders are agreed before this boundary frees its buffers.
         num_in_use = 0 if is_alone else len(cuts) + len(installs)
-        self._make_ready(MAX_BUFFERS - num_in_use)
+        self._assign_buffers(MAX_BUFFERS - num_in_use)
         steps_ahead = 0 if self.has_stopped else 1 if is_alone else 2
         counts = (self.step, self._agreed_tokens, self.step_s)
         metrics = self.world.payload.metrics(self.name)
@@ -320,7 +345,7 @@ class LearnerNode:
         self.tell(ev.Boundary(*counts, cuts, installs, metrics, steps_ahead, *data))
 
     def _leases_held(self) -> tuple[int, int]:
-        """The lease that it reads, and how many more it wants."""
+        """The number of the lease that the loop is reading, and how many more leases it wants."""
         return self.leases.lease, LEASES_AHEAD if self._reads_leases else 0
 
     def _cuts_due(self) -> tuple[int, ...]:
@@ -329,8 +354,8 @@ class LearnerNode:
 
     # ------------------------------------------------------------ the network
 
-    def _link(self) -> Link:
-        """Its own link, or its part of the syncer's if that is less."""
+    def _effective_link(self) -> Link:
+        """The site's link, with its bandwidth limited to the site's share of the syncer's link."""
         own, shared = self.spec.link, self.world.conditions.syncer_link
         if not (self.connection and (shared.up_bytes_s or shared.down_bytes_s)):
             return own
@@ -338,8 +363,8 @@ class LearnerNode:
         num_senders = self._num_sending_initial() or len(connected)
         return replace(
             own,
-            up_bytes_s=_slower(own.up_bytes_s, shared.down_bytes_s / max(1, num_senders)),
-            down_bytes_s=_slower(own.down_bytes_s, shared.up_bytes_s / max(1, len(connected))),
+            up_bytes_s=_slowest(own.up_bytes_s, shared.down_bytes_s / max(1, num_senders)),
+            down_bytes_s=_slowest(own.down_bytes_s, shared.up_bytes_s / max(1, len(connected))),
         )
 
     def _num_sending_initial(self) -> int:
@@ -350,13 +375,13 @@ class LearnerNode:
         if self._reaches_the_syncer and not self.connection:
             self._after(self.spec.link.delay_s, self._connected)
         else:
-            self._after(RECONNECT_S * (1 + self.dice.random()), self._again)
+            self._after(RECONNECT_S * (1 + self.rng.random()), self._retry_connect)
 
     @property
     def _reaches_the_syncer(self) -> bool:
         return self.link_up and self.world.syncer.alive
 
-    def _again(self) -> None:
+    def _retry_connect(self) -> None:
         if not self.connection and self.core.state.phase != OVER:
             self._connect()
 
@@ -372,7 +397,7 @@ class LearnerNode:
         self.tell(ev.LinkUp())
 
     def disconnect(self, why: str, told: bool) -> None:
-        """Break the connection. The syncer notices, and the learner does if `told`."""
+        """Break the connection. The syncer notices at once, and the learner does only if `told`."""
         if not self.connection:
             return
         self.connection = 0
@@ -402,6 +427,7 @@ class LearnerNode:
         self._after(self.spec.coding_s + took_s, done)
 
     def _fetch(self, order: fx.Fetch) -> None:
+        """Download the newest published version of a fragment."""
         connection = self.connection
         version = self.world.published_version(order.fragment)
         base = -1 if order.full else self.core.state.holdings[order.fragment].newest_here
@@ -420,15 +446,15 @@ class LearnerNode:
                 why = "the connection broke"
                 self.tell(ev.FetchFailed(order.fragment, order.version, why, full=False))
                 return
-            # Like a real driver, ignore an older download that an earlier life has asked for.
+            # Like a real driver, ignore an older download from before the learner rejoined.
             if self.core.state.holdings[order.fragment].fetching <= version:
                 self.tell(ev.Fetched(order.fragment, version))
 
         self._after(took_s + self.spec.coding_s, done)
 
     def _send_up(self, num_bytes: int, is_measured: bool = True) -> float:
-        """Send a body and measure the link. Returns the seconds until it has arrived."""
-        link = self._link()
+        """Upload `num_bytes`, and measure the link. Returns the seconds until they have arrived."""
+        link = self._effective_link()
         self.up.bytes_s = link.up_bytes_s
         took_s, seen_bytes_s = self.up.carry(self.world.clock.now_s, num_bytes, link)
         if is_measured:
@@ -436,14 +462,14 @@ class LearnerNode:
         return took_s
 
     def _send_down(self, num_bytes: int) -> float:
-        link = self._link()
+        link = self._effective_link()
         self.down.bytes_s = link.down_bytes_s
         took_s, seen_bytes_s = self.down.carry(self.world.clock.now_s, num_bytes, link)
         self._measure(took_s, down_bytes_s=seen_bytes_s)
         return took_s
 
     def _measure(self, took_s: float, **speed: float) -> None:
-        """A transfer has begun, so the core soon hears how fast that direction is."""
+        """Report the measured speed of a transfer to the core, soon after the transfer begins."""
         if not self.world.run.up_bytes:
             return  # links don't set the sync interval of this run
         # For a simulated link, 0 means no limit. For the core, it means not measured.
@@ -459,11 +485,13 @@ class LearnerNode:
         return f"{self.spec.weights} {fragment}"
 
     def _check_base(self, fragment: int) -> None:
+        """Assert that a site only builds on its own weights if they equal the run's version 0."""
         if fragment in self.own_bases:
             saved = self.world.syncer.first_digests[fragment]
             assert saved == self._own_digest(fragment), f"{self.name} builds on other weights"
 
     def _read_own(self) -> None:
+        """Read the site's pretrained weights, and report their digest to the core."""
         fragments = range(self.world.settings.P)
         if self.core.state.own == READING:
             self.own_bases = set(fragments)
@@ -472,14 +500,14 @@ class LearnerNode:
         self.tell(ev.OwnRead(digest_of_weights(map(self._own_digest, fragments))))
 
     def _upload_initial(self, fragments: tuple[int, ...]) -> None:
-        """Send one fragment after another. If this process dies, another one sends the rest."""
+        """Upload version 0, one fragment at a time. If this process dies, another sends the rest."""
         missing = [number for number in fragments if self.core.state.holdings[number].latest < 0]
         if not missing:
             self.tell(ev.InitialUploaded())
             return
         fragment, *others = missing
         size = self.sizes.news_bytes(fragment, -1, 0)
-        # Islands without `weights` leave this unmeasured, so that runs whose first round begins
+        # Sites without `weights` leave this unmeasured, so that runs whose first round begins
         # with unknown links are simulated too.
         took_s = self._send_up(size, is_measured=bool(self.spec.weights))
         took_s = max(took_s, self.world.conditions.storing_s * self._num_sending_initial())
@@ -510,6 +538,6 @@ class LearnerNode:
         self.world.clock.after(delay_s, run)
 
 
-def _slower(*rates_bytes_s: float) -> float:
-    """The lowest rate, where 0 means no limit."""
+def _slowest(*rates_bytes_s: float) -> float:
+    """The lowest of these bandwidths, where 0 means no limit."""
     return min(filter(None, rates_bytes_s), default=0.0)

@@ -1,4 +1,9 @@
-"""Stands in for the tensors of a simulated run. `training/tensors.py` has real ones."""
+"""The interface through which a simulated run trains and merges, and its default without tensors.
+
+The simulated learners and the syncer call a `Payload` wherever a real run would touch the model or
+the training loop. Tests use this base class, which does almost nothing. `training/tensors.py`
+overrides it with real training.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +15,28 @@ from atoll.core.scaling import FINE_TUNE
 
 
 class Payload:
-    """No tensors: all steps train the same number of tokens, and digests are just names."""
+    """A run without tensors: all steps have the same number of tokens, and digests are labels.
+
+    `learner` is always a learner's name, and `fragment` a fragment's number.
+    """
 
     def __init__(self, tokens_per_step: int = 100):
         self.tokens_per_step = tokens_per_step
         self.outliers: tuple[str, ...] = ()
-        """The learners whose work broke a rule in the last merge."""
+        """The learners whose pseudo-gradients failed a trust check in the last merge."""
         self.cosines: tuple[tuple[str, float], ...] = ()
-        """How the work in the last merge agreed."""
+        """How well each pseudo-gradient in the last merge agreed with the others, as a cosine."""
 
     def plan(self, learner: str) -> Plan | None:
-        """What the learner's config says, if it has one."""
+        """The learner's job and assignment, or None if its loop doesn't describe a job."""
         return None
 
     def training(self, learner: str) -> str:
-        """What kind of training it does: a code from `core/scaling.py`."""
+        """The learner's kind of training, as a code from `core/scaling.py`."""
         return FINE_TUNE
 
     def start(self, learner: str) -> None:
-        """A process of this learner starts, with new parameters."""
+        """Called when a new process of this learner starts, with a fresh model."""
 
     def step(self, learner: str) -> int:
         """Do an optimizer step. Returns its number of tokens."""
@@ -39,29 +47,29 @@ class Payload:
         return {}
 
     def received(self, learner: str) -> Received:
-        """What the loop has seen its model receive."""
+        """What the learner's loop has observed about the batches that its model received."""
         return NOTHING
 
     def cut(self, learner: str, fragment: int, number: int) -> None:
-        """Copy a fragment as it is now."""
+        """Compute pseudo-gradient `number` from the learner's current values of a fragment."""
 
     def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
-        """An encoded pseudo-gradient."""
+        """Return the encoded bytes of a pseudo-gradient that the learner is about to send."""
         return b""
 
     def fetch(self, learner: str, fragment: int, version: int) -> None:
-        """Give a learner a published version."""
+        """Download a published version of a fragment to a learner, without installing it yet."""
 
     def install(self, learner: str, order: InstallOrder) -> None:
-        """Install a version in the learner's model."""
+        """Install a downloaded version in the learner's model."""
 
     def forget(self, learner: str, fragment: int, number: int) -> None:
-        """The copies for a pseudo-gradient are no longer needed."""
+        """Free the learner's copy of pseudo-gradient `number`."""
 
     def initial(self, learner: str, fragment: int) -> str:
         """Take version 0 of a fragment from this learner. Returns its digest."""
         return f"{fragment}:0"
 
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
-        """Merge and publish. Returns the digest of the new version."""
+        """Merge pseudo-gradients and publish the new version. Returns its digest."""
         return f"{order.fragment}:{order.version}"

@@ -5,9 +5,14 @@ parameters once per round. The size of the encoded model and the length of a rou
 load on each link, how much the syncer has to merge and write, and what the traffic costs. For
 example, 12 billion parameters take 6.4 GB. In 24 steps of 3 s, that is 710 Mbit/s.
 
-`predict` plays the job in the simulator, with the real cores (`simulator/jobs.py`). That gives the
-run's time, its start and the length of its rounds. What each part costs was measured, and is in
-`costs.py`. Interruptions aren't played, but allowed for afterwards.
+`predict` takes a `Setup` and simulates it with the real cores (`jobs.py`). That gives the run's
+duration, its start-up time and the length of its rounds. `Prediction` derives everything else from
+these, with the measured costs in `costs.py`. Interruptions aren't simulated: their expected cost is
+added afterwards.
+
+The syncer stores each new version as an *increment* (the change from the previous version), and
+from time to time as a *full copy*. Both are stored and sent in *tiles*, which are pieces of a
+fragment. *Mergers* are the syncer's worker processes.
 """
 
 from __future__ import annotations
@@ -46,14 +51,14 @@ HOUR_S = 3600.0
 # ---------------------------------------------------------------- the input
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
-"""0 means free, unlimited or never."""
+"""A price, a bandwidth, a time or a frequency. 0 means free, unlimited or never."""
 Positive = Annotated[float, Meta(gt=0, le=1e15)]
 Count = Annotated[int, Meta(ge=1)]
 
 
 @dataclass(frozen=True, slots=True)
 class PredictedSite:
-    """A site with one learner, and its link."""
+    """A [[site]] table of the input file: a site's speed, its link and its prices."""
 
     name: str
     step_s: Positive
@@ -62,7 +67,7 @@ class PredictedSite:
     up_mbit_s: Amount = 1000.0
     down_mbit_s: Amount = 1000.0
     latency_ms: Amount = 40.0
-    """One way."""
+    """The one-way latency to the syncer."""
     interruptions_per_hour: Amount = 0.0
     """How often the whole site is interrupted, for example because it uses spot instances."""
     return_s: Amount = 600.0
@@ -70,27 +75,27 @@ class PredictedSite:
     price_per_hour: Amount = 0.0
     egress_per_gb: Amount = 0.0
     gpus: Annotated[int, Meta(ge=0)] | Annotated[str, Meta(pattern=r"^(.*:)?\d+$")] = 8
-    """On each node: a number, or a text such as "A100:8". The model is sharded over them."""
+    """GPUs per node: a number, or a string such as "A100:8". The model is sharded over them."""
     nodes: Count = 1
     load_s: Amount = 0.0
-    """How long it needs to load the model and the data."""
+    """How long the site needs to load the model and the data."""
     pauses: tuple[tuple[Count, Amount], ...] = ()
     """For evaluating and saving: [100, 180] is a pause of 180 s after every 100 of its steps."""
 
     @property
     def num_processes(self) -> int:
-        """How many processes share Atoll's work."""
+        """The site's number of training processes: one per GPU, and at least one per node."""
         return self.nodes * max(1, int(str(self.gpus).rpartition(":")[2]))
 
     @property
     def tokens_s(self) -> float:
-        """Tokens per second while it trains."""
+        """The site's throughput while it trains, in tokens per second."""
         return self.step_tokens / self.step_s
 
 
 @dataclass(frozen=True, slots=True)
 class SyncerPlace:
-    """The syncer's machine. It needs no GPU."""
+    """The [syncer] table of the input file: the syncer's machine, which needs no GPU."""
 
     up_mbit_s: Amount = 0.0
     down_mbit_s: Amount = 0.0
@@ -103,8 +108,9 @@ class SyncerPlace:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """A bucket, for a run without a server. The default request prices are Amazon's; other
-    providers charge the same or less.
+    """An object store through which the sites and the syncer communicate, instead of directly.
+
+    The default request prices are Amazon's; other providers charge the same or less.
     """
 
     egress_per_gb: Amount = 0.0
@@ -117,7 +123,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The run to predict. Without `tokens` or `steps`: 20 tokens per parameter."""
+    """The run to predict. If neither `tokens` nor `steps` is set, it has 20 tokens per parameter."""
 
     params: Count
     sites: tuple[PredictedSite, ...]
@@ -125,13 +131,13 @@ class Setup:
     bucket: Bucket | None = None
     tokens: Annotated[int, Meta(ge=0)] = 0
     steps: Annotated[int, Meta(ge=0)] = 0
-    """Of all sites together, like a run file's `budget_steps`. They have the largest batch."""
+    """The steps of all sites together, like `budget_steps`, counted at the largest batch size."""
     accumulation: Count = 1
     """The config's gradient accumulation, which the sites divide."""
     pretrained: bool = False
     """Whether all sites load the same pretrained model. Otherwise the model is new."""
     dtype: Literal["bf16", "fp32"] = "bf16"
-    """Of the model's weights."""
+    """The dtype of the model's weights."""
 
     def __post_init__(self) -> None:
         if not self.sites:
@@ -144,7 +150,7 @@ class Setup:
 
     @property
     def all_tokens(self) -> int:
-        """The length, unless that is given in steps."""
+        """The run's length in tokens. It only applies if `steps` is 0."""
         return self.tokens or TOKENS_PER_PARAM * self.params
 
 
@@ -157,7 +163,7 @@ def setup_from(plain: Mapping[str, Any]) -> Setup:
 
 
 def _with_download_speed(site: Any) -> Any:
-    """A link is as fast in both directions, unless the site's table says otherwise."""
+    """Let a site's `down_mbit_s` default to its `up_mbit_s`."""
     if isinstance(site, Mapping) and "up_mbit_s" in site:
         return {"down_mbit_s": site["up_mbit_s"], **site}
     return site
@@ -166,32 +172,34 @@ def _with_download_speed(site: Any) -> Any:
 # ---------------------------------------------------------------- the estimates
 
 BUSY: Final = 0.7
-"""The maximum utilization of cores. The rest is headroom for catching up and for new learners."""
+"""The highest CPU utilization to plan for. The rest is headroom for catching up and new learners.
+"""
 STATE_BYTES = 2
 """Bytes per parameter of the mergers' state."""
 FULL_BYTES = 4
 """Bytes per parameter in a full copy, for a snapshot or a late learner."""
 FULL_COPIES = 3
-"""On disk at once: two are kept, and one is being written."""
+"""How many full copies are on disk at once: two are kept, and one is being written."""
 LETTER_S, BUCKET_POLL_S = 1.0, 0.5
 """In a bucket: the minimum time between a learner's messages, and between polls for new ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """A run's rounds, and everything that follows from them. `H` and `first_H` are the steps that
-    rounds will really take, later and at first.
-    """
+    """The result of `predict`: the length of a run's rounds, and the estimates that follow from it."""
 
     setup: Setup
     P: int
+    """The number of fragments."""
     H: int
+    """The steps per round, once the rounds have grown to their full length."""
     first_H: int  # noqa: N815  # the method's own letter
+    """The steps per round at the start of the run."""
     uplink: Codec
-    """The most bits that any site sends. The syncer's needs are estimated with these."""
+    """The codec with the most bits that any site uploads in. The syncer's needs assume it."""
     downlink: Codec
     interval: SyncInterval = field(default_factory=SyncInterval)
-    """Why rounds take that long. The sites that are too slow aren't in `setup`."""
+    """The syncer's decision on the round length. Sites that it finds too slow aren't in `setup`."""
     played_s: float = 0.0
     """How long the run takes without interruptions."""
     start_s: float = 0.0
@@ -199,18 +207,18 @@ class Prediction:
     tau: int = 2
     """The steps from a fragment's call to the install of its new version."""
     division: int = 1
-    """b. `setup` has the steps of a site whose batch is divided by this."""
+    """The factor by which each site's batch is divided. `setup` describes the divided steps."""
     undivided: Prediction | None = None
-    """If b isn't 1: the same run with `divide_batch = false`."""
+    """The prediction for the same run with `divide_batch = false`; None if `division` is 1."""
 
     @property
     def rule(self) -> Rule:
-        """The merge rule that `auto` will take."""
+        """The merge rule that `rule = "auto"` will choose."""
         return "mean" if self.setup.pretrained else "lifted"
 
     @property
     def at_first(self) -> Prediction:
-        """The same run during its first rounds, when it is busiest."""
+        """The prediction for the run's first rounds, which are the shortest and so the busiest."""
         return replace(self, H=self.first_H)
 
     # ------------------------------------------------------------ rounds and links
@@ -253,12 +261,12 @@ class Prediction:
         )
 
     def uplink_of(self, site: PredictedSite) -> Codec:
-        """How this site will encode its work."""
+        """The codec in which this site will upload its pseudo-gradients."""
         return codec_of(self.interval.up_coding(site.name), self.uplink)
 
     @property
     def is_syncers_link_full(self) -> bool:
-        """Whether the syncer's link needs longer for a round than any site's."""
+        """Whether the syncer's link is the bottleneck: its utilization is above every site's."""
         (sent, received), syncer = self.syncer_bytes_s, self.setup.syncer
         fullness = max(_link_s(sent, syncer.up_mbit_s), _link_s(received, syncer.down_mbit_s))
         return fullness > max(map(self.fullness, self.setup.sites))
@@ -269,13 +277,15 @@ class Prediction:
         return 2 * (site.latency_ms + bucket_ms) / 1000
 
     def join_s(self, site: PredictedSite) -> float:
-        """How long a late learner needs to download the model in fp32. That is the last snapshot
-        and the increments since, which a merger adds up. In a bucket, nobody does.
+        """How long a learner that joins late needs to download the model in fp32.
+
+        The model is the last full copy plus the increments since. Normally a merger adds them up
+        and sends the sum. With a bucket, the learner has to download all of them.
         """
         params, num_increments = self.setup.params, self.snapshot_rounds / 2
         num_bytes, serving_s = float(FULL_BYTES * params), 0.0
         if self.setup.bucket is None:
-            serving_s = self.join_cpu_s(num_increments) / self._carrying_cores
+            serving_s = self.join_cpu_s(num_increments) / self._transfer_cores
             serving_s = max(serving_s, _link_s(num_bytes, self.setup.syncer.up_mbit_s))
         else:
             num_bytes += num_increments * encoded_bytes(self.downlink, params)
@@ -291,8 +301,10 @@ class Prediction:
 
     @property
     def syncer_bytes_s(self) -> tuple[float, float]:
-        """Bytes that the syncer sends and receives per second. It writes to a bucket only once, but
-        reads that again for the next snapshot.
+        """Bytes that the syncer sends and receives per second.
+
+        With a bucket, the syncer writes each version once for all sites, and later reads it back to
+        make the next snapshot.
         """
         num, stored = len(self.setup.sites), self._stored_bytes / self.round_s
         if self.setup.bucket is None:
@@ -300,19 +312,19 @@ class Prediction:
         return stored, num * self.up_bytes_s + stored
 
     @property
-    def _carrying_cores(self) -> float:
-        """A process can't use more than one core for its connections."""
+    def _transfer_cores(self) -> float:
+        """The cores available for transfers. Each process can use at most one for its connections."""
         return BUSY * max(1, self.num_mergers)
 
     @property
     def storing_s(self) -> float:
         """How long the syncer needs to receive and store version 0."""
         num_bytes = encoded_bytes(self.setup.dtype, self.setup.params)
-        return costs.START_S * num_bytes / 2 / self._carrying_cores
+        return costs.START_S * num_bytes / 2 / self._transfer_cores
 
     @property
     def cpu_s(self) -> dict[str, float]:
-        """The processor time of a round on the syncer's machine, by part."""
+        """The CPU time of one round on the syncer's machine, by activity."""
         params, num = self.setup.params, len(self.setup.sites)
         received = num * encoded_bytes(self.uplink, params)
         served = (1 if self.setup.bucket else num) * encoded_bytes(self.downlink, params)
@@ -326,7 +338,7 @@ class Prediction:
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
-        """The mergers' time for a learner that joins this many rounds after a snapshot."""
+        """The mergers' CPU time to serve a learner that joins this many rounds after a full copy."""
         each_s = costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
         return each_s * self.setup.params
 
@@ -342,15 +354,15 @@ class Prediction:
 
     @property
     def merging_s(self) -> float:
-        """The least time that the syncer's machine needs for a round."""
+        """The minimum time that the syncer's machine needs for a round, given its CPUs and disk."""
         cpu_s, cores = self.cpu_s, self.setup.syncer.cores
-        carrying_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
+        transfer_s = (cpu_s["receive"] + cpu_s["serve"]) / max(1, self.num_mergers)
         disk_s = self.disk_bytes_s * self.round_s / (1e6 * self.setup.syncer.disk_mb_s)
-        return max(self.P * self.merge_s, sum(cpu_s.values()) / cores, carrying_s, disk_s)
+        return max(self.P * self.merge_s, sum(cpu_s.values()) / cores, transfer_s, disk_s)
 
     @property
     def cores(self) -> int:
-        """How many cores the syncer uses, in the first rounds too."""
+        """How many cores the syncer uses in the first rounds, when it is busiest."""
         first = self.at_first
         wanted = math.ceil(sum(first.cpu_s.values()) / (BUSY * first.round_s))
         return min(wanted, self.setup.syncer.cores)  # with fewer, the rounds are longer
@@ -369,7 +381,7 @@ class Prediction:
 
     @property
     def memory_bytes(self) -> float:
-        """The syncer's memory: its processes, the state, pseudo-gradients, and a merge."""
+        """The syncer's total memory: processes, merge state, uploads, and one merge's workspace."""
         state = STATE_BYTES * self.setup.params - self.state_on_disk_bytes
         merge = costs.LIFTED_BYTES * self.fragment_params if self.rule == "lifted" else 0
         return (1 + self.num_mergers) * costs.PROCESS_BYTES + state + self.waiting_bytes + merge
@@ -392,13 +404,13 @@ class Prediction:
 
     @property
     def _stored_bytes(self) -> float:
-        """What a round adds to the store: the increments, and its share of a snapshot."""
+        """Bytes that a round adds to the store: its increments, and its share of a full copy."""
         params = self.setup.params
         return encoded_bytes(self.downlink, params) + FULL_BYTES * params / self.snapshot_rounds
 
     @property
     def _merge_disk_bytes(self) -> float:
-        """What the merges of a round read from the disk and write to it."""
+        """Bytes that the merges of one round read from the disk and write to it."""
         increments = 0 if self.setup.bucket else encoded_bytes(self.downlink, self.setup.params)
         return increments + 2 * self.state_on_disk_bytes
 
@@ -422,8 +434,10 @@ class Prediction:
 
     @property
     def rollback_bytes(self) -> int:
-        """The space for the snapshots for `atoll rollback`, if four times as much is free. Each has
-        a full copy, and on average half of the increments until the next.
+        """The extra space for the snapshots that are kept for `atoll rollback`.
+
+        They are only kept if four times as much space is free. Each snapshot has a full copy, and
+        on average half of the increments until the next full copy.
         """
         params = self.setup.params
         increments = self.snapshot_rounds / 2 * encoded_bytes(self.downlink, params)
@@ -438,8 +452,10 @@ class Prediction:
 
     @property
     def learner_bytes(self) -> dict[str, int]:
-        """What Atoll adds to that site, and to each of its devices. Sharded weights are mostly
-        trained in fp32, even if the model is stored in bf16.
+        """The memory and disk space that Atoll needs at the smallest site, by kind.
+
+        `device` is per GPU, and the other entries are totals for the site. This assumes fp32,
+        because sharded weights are mostly trained in fp32 even if the model is stored in bf16.
         """
         num = self.smallest_site.num_processes
         needs = costs.needs_per_gpu(self.setup.params, self.P, num, FULL_BYTES, self.uplink)
@@ -452,7 +468,7 @@ class Prediction:
 
     @property
     def learner_s(self) -> float:
-        """The same for the smallest site."""
+        """How long each process of the smallest site spends encoding and decoding in a round."""
         return self.coding_s(self.smallest_site)
 
     @property
@@ -463,8 +479,10 @@ class Prediction:
     # ------------------------------------------------------------ the whole run
 
     def goodput_of(self, site: PredictedSite) -> float:
-        """The share of a site's time in steps that are merged. An interruption costs the downtime,
-        the time to download the model, and half a round of lost work.
+        """The fraction of a site's time that goes into steps that are merged.
+
+        An interruption costs the downtime, the time to download the model, and half a round of lost
+        work.
         """
         gone_s = site.return_s + self.join_s(site) + self.H * site.step_s / 2
         return 1 / (1 + site.interruptions_per_hour / HOUR_S * gone_s)
@@ -481,7 +499,7 @@ class Prediction:
 
     @property
     def hours(self) -> float:
-        """How long the run takes."""
+        """How long the run takes, including interruptions."""
         return self.played_s / self.goodput / HOUR_S
 
     def _rounds_within(self, num_steps: int) -> int:
@@ -489,13 +507,13 @@ class Prediction:
 
     @property
     def _traffic_factor(self) -> float:
-        """How many times as many rounds the run has, because the first are shorter."""
+        """The factor by which the short first rounds increase the run's number of rounds."""
         num_steps = math.ceil(self.hours * HOUR_S / self.step_s)
         return self._rounds_within(num_steps) / math.ceil(num_steps / self.H)
 
     @property
     def extent(self) -> Extent:
-        """The steps of an average site, and the rounds, which follow the fastest."""
+        """The run's size: an average site's steps, and the rounds, which the fastest site paces."""
         setup, sites = self.setup, self.setup.sites
         tokens = setup.steps * max(site.step_tokens for site in sites) or setup.all_tokens
         training_s = tokens / sum(site.tokens_s for site in sites)
@@ -504,7 +522,7 @@ class Prediction:
         return Extent(not setup.pretrained, len(sites), steps, rounds)
 
     def hourly(self) -> dict[str, float]:
-        """The hourly cost once H has grown, by category."""
+        """The hourly cost once the rounds have their full length, by category."""
         setup, sites = self.setup, self.setup.sites
         up_gb, down_gb = (HOUR_S * rate / 1e9 for rate in (self.up_bytes_s, self.down_bytes_s))
         sent_gb, received_gb = (HOUR_S * rate / 1e9 for rate in self.syncer_bytes_s)
@@ -528,12 +546,12 @@ class Prediction:
         return found | {"egress": self._traffic_factor * found["egress"]}
 
     def _requests(self, bucket: Bucket) -> float:
-        """The hourly cost of requests. List requests cost as much as writes."""
+        """The hourly cost of requests to the bucket. List requests cost as much as writes."""
         num, merges = len(self.setup.sites), HOUR_S * self.P / self.round_s
         letters = sum(HOUR_S / max(LETTER_S, site.step_s) for site in self.setup.sites)
         polls = HOUR_S / BUCKET_POLL_S
-        # For each merge, a learner gets a call and a version, and commits its pseudo-gradient. Each
-        # tile is a file of its own, from every learner and from the syncer.
+        # Each merge takes three messages per learner: the call, the learner's commit of its
+        # pseudo-gradient, and the new version. Every learner and the syncer write a file per tile.
         tiles = merges * self.fragment_tiles
         writes = letters + 3 * merges * num + max(HOUR_S, merges) + polls + (num + 1) * tiles
         reads = (polls + merges) * num + letters + (2 * num + 1) * tiles
@@ -566,7 +584,10 @@ class Prediction:
 
     @property
     def trouble(self) -> str:
-        """Why the run won't work; empty if it will. Longer rounds cure everything but this."""
+        """Why the run won't work; empty if it will.
+
+        Only the syncer's memory is checked, because longer rounds relieve every other bottleneck.
+        """
         memory_gb = self.setup.syncer.memory_gb
         if self.waiting_bytes / 1e9 <= UPLOAD_SHARE * memory_gb:
             return ""
@@ -583,8 +604,8 @@ def _link_s(num_bytes: float, mbit_s: float) -> float:
     return num_bytes / (mbit_s * MEGABIT_BYTES) if mbit_s else 0.0
 
 
-def _at_its_shortest(setup: Setup) -> Prediction:
-    """The run with default settings, if nothing made its rounds longer."""
+def _with_shortest_rounds(setup: Setup) -> Prediction:
+    """A prediction with the default round length, as if no link or machine were a bottleneck."""
     settings = settings_from({"run": {"run": "plan"}, "protocol": {"M": len(setup.sites)}})
     protocol = settings.protocol.for_model(setup.params)
     codecs = (settings.uplink, settings.merge.downlink_codec)
@@ -592,8 +613,8 @@ def _at_its_shortest(setup: Setup) -> Prediction:
 
 
 def job_of(setup: Setup) -> TrainingJob:
-    """What the simulator needs to know."""
-    run, syncer = _at_its_shortest(setup), setup.syncer
+    """Convert a setup to the job that `PlayedJob` simulates."""
+    run, syncer = _with_shortest_rounds(setup), setup.syncer
     # The syncer writes to a bucket once, however many sites read from it.
     up_mbit_s = syncer.up_mbit_s * (len(setup.sites) if setup.bucket else 1)
     return TrainingJob(
@@ -632,31 +653,32 @@ def _spec_of(site: PredictedSite, run: Prediction) -> SiteSpec:
 
 
 def predict(setup: Setup) -> Prediction:
-    """What a run with default settings will do on these links."""
-    whole, b = _played(setup), division_of(setup.accumulation, len(setup.sites))
+    """Predict how a run with default settings will go on these sites and links."""
+    whole, b = _simulated(setup), division_of(setup.accumulation, len(setup.sites))
     if b == 1:
         return whole
     sites = tuple(
         replace(site, step_s=site.step_s / b, step_tokens=math.ceil(site.step_tokens / b))
         for site in setup.sites
     )
-    divided = _played(replace(setup, sites=sites, steps=b * setup.steps))
+    divided = _simulated(replace(setup, sites=sites, steps=b * setup.steps))
     return replace(divided, division=b, undivided=whole)
 
 
-def _played(setup: Setup) -> Prediction:
-    shortest = _at_its_shortest(setup)
+def _simulated(setup: Setup) -> Prediction:
+    """Simulate the setup as it is, and return a prediction with the rounds that were observed."""
+    shortest = _with_shortest_rounds(setup)
     played = PlayedJob(job_of(setup), beat_s=shortest.step_s).play_enough()
     interval = played.interval
     serving_s = shortest.P * played.world.syncer.core.state.serving_s
     needed_steps = max(interval.steps, round(serving_s / shortest.step_s))
-    counting = tuple(site for site in setup.sites if site.name not in interval.too_slow)
-    uplinks = [codec_of(interval.up_coding(site.name), shortest.uplink) for site in counting]
+    counted = tuple(site for site in setup.sites if site.name not in interval.too_slow)
+    uplinks = [codec_of(interval.up_coding(site.name), shortest.uplink) for site in counted]
     return replace(
         shortest,
         uplink=max(uplinks, key=lambda codec: BITS[codec]),
         downlink=codec_of(interval.down_coding, shortest.downlink),
-        setup=replace(setup, sites=counting),
+        setup=replace(setup, sites=counted),
         H=max(shortest.H, needed_steps),
         first_H=max(shortest.first_H, needed_steps),
         interval=interval,

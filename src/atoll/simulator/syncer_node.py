@@ -1,6 +1,7 @@
-"""A simulated syncer: the driver of its core, and its disk.
+"""A simulated syncer: passes events to the real `SyncerCore`, and carries out its effects.
 
-The snapshot and the log survive `kill`. Everything else, such as pseudo-gradients, is lost.
+It stands in for `syncer/driver.py`, the mergers and the disk. The snapshot and the log survive
+`kill`, and `start` restores the run from them. Everything else, such as pseudo-gradients, is lost.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from atoll.simulator.world import World
 
 SNAPSHOT_EVERY = 20
+"""A snapshot is written when the log has this many entries."""
 
 
 class SyncerNode:
@@ -29,15 +31,20 @@ class SyncerNode:
         self.alive = True
         self.process_number = 0
         self.epoch = 1
+        """Increases by one each time that the syncer restarts."""
         self.disk_full = False
+        """While a test sets this, all merges fail."""
         self.first_digests: dict[int, str] = {}
-        """Those of version 0 that are on disk, by fragment."""
+        """The digest of version 0 of each fragment that has been stored, by fragment number."""
         self.increment_sizes: list[list[float]] = [[] for _ in range(world.settings.P)]
-        """For each fragment: see `BodySizes.news_bytes`."""
+        """For each fragment, each increment's size as a fraction of the usual size."""
         self.core = SyncerCore(world.settings, world.run)
         self.kept = self.core.durable()
+        """The latest snapshot of the core's state."""
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
+        """The merges and records that aren't in the snapshot yet."""
         self.bodies: dict[str, bytes] = {}
+        """The bytes of the pseudo-gradients that are waiting to be merged."""
         self._busy_until_s = 0.0
 
     # ------------------------------------------------------------ driving the core
@@ -68,21 +75,24 @@ class SyncerNode:
                 assert isinstance(effect, fx.Note | fx.Refuse), effect
 
     def contribute(self, pseudo_gradient: PseudoGradient, body: bytes, defect: str) -> None:
-        """The bytes of a pseudo-gradient have arrived."""
+        """Receive an uploaded pseudo-gradient. `defect` says what is wrong with it, if anything."""
         if self.alive:
             self.bodies.setdefault(_key(pseudo_gradient), body)
             self.tell(ev.Arrived(pseudo_gradient, defect))
 
     def initial(self, fragment: int, digest: str) -> None:
-        """Version 0 of a fragment has arrived. Write it to disk."""
+        """Receive version 0 of a fragment, and store it unless another site was first."""
         if self.alive and fragment not in self.first_digests:
             self.first_digests[fragment] = digest
-            self._durable(ev.MergeRecovered(fx.Merge(fragment, 0), digest))
+            self._append_to_log(ev.MergeRecovered(fx.Merge(fragment, 0), digest))
             self.tell(ev.InitialStored(fragment, digest))
 
     # ------------------------------------------------------------ the disk
 
     def _merge(self, order: fx.Merge) -> None:
+        """Merge after the earlier merges. The result is logged first and reported a moment later,
+        so that a kill can fall between the two.
+        """
         half_s, busy_s = self.world.conditions.merge_s / 2, self.world.conditions.busy_s
         now_s = self.world.clock.now_s
         self._busy_until_s = max(self._busy_until_s, now_s) + busy_s
@@ -97,7 +107,7 @@ class SyncerNode:
                 for p in order.terms
             }
             digest = self.world.payload.merge(order, bodies)
-            self._durable(ev.MergeRecovered(order, digest))
+            self._append_to_log(ev.MergeRecovered(order, digest))
             size = self.world.run.coding_sizes.get(order.coding, 1.0)
             self.increment_sizes[order.fragment].append(size)
             merged = ev.Merged(
@@ -120,13 +130,13 @@ class SyncerNode:
 
     def _persist(self, order: fx.Persist) -> None:
         def durable() -> None:
-            self._durable(ev.RecordRecovered(order.number, order.kind, order.fields))
+            self._append_to_log(ev.RecordRecovered(order.number, order.kind, order.fields))
             self.tell(ev.Persisted(order.number))
 
         self._after(self.world.conditions.merge_s / 2, durable)
 
-    def _durable(self, written: ev.MergeRecovered | ev.RecordRecovered) -> None:
-        """Add to the log. If a snapshot is due, write it, and drop the entries that it contains."""
+    def _append_to_log(self, written: ev.MergeRecovered | ev.RecordRecovered) -> None:
+        """Add a log entry. If a snapshot is due, take it, and drop the entries that it covers."""
         self.log.append(written)
         if len(self.log) < SNAPSHOT_EVERY:
             return

@@ -1,4 +1,7 @@
-"""Simulates transfers of fragments: how many bytes, how long they take, and the totals.
+"""Simulates transfers of fragments: their sizes, their durations, and the total traffic.
+
+A *body* is the data of one transfer: a pseudo-gradient, a *full copy* of a fragment, or an
+*increment* (the change from one version to the next).
 
 Each direction of a link transfers one body after the other, so fragments on a slow link delay each
 other. Bytes count when they are sent, even if they arrive late or never. Control messages don't
@@ -20,13 +23,16 @@ from atoll.tensors.tiles import bytes_of, tiles_of
 
 @dataclass(frozen=True, slots=True)
 class BodySizes:
-    """Bytes of a pseudo-gradient, an increment, a full copy and version 0, by fragment."""
+    """The size in bytes of each kind of body, by fragment. By default, all bodies are empty."""
 
     up: tuple[int, ...] = ()
+    """The size of a pseudo-gradient."""
     down: tuple[int, ...] = ()
+    """The size of an increment."""
     full: tuple[int, ...] = ()
+    """The size of a full copy."""
     initial: tuple[int, ...] = ()
-    """Without these, version 0 is as large as any full copy."""
+    """The size of version 0. If empty, version 0 is as large as any other full copy."""
 
     def upload_bytes(self, fragment: int) -> int:
         """Bytes that a learner sends for one pseudo-gradient."""
@@ -35,9 +41,11 @@ class BodySizes:
     def news_bytes(
         self, fragment: int, base: int, version: int, sizes: Sequence[float] = ()
     ) -> int:
-        """Bytes of an update from version `base` (-1: none) to `version`. As in `Download`, that
-        is the increments in between, or else a full copy that a merger adds up. `sizes` has each
-        increment's share of the usual bytes, if some have fewer bits.
+        """Bytes that a learner downloads to get from version `base` (-1: it has none) to `version`.
+
+        Like a real learner, it downloads the increments in between, or a full copy if that is
+        smaller or the increments are no longer kept. If some increments were encoded with fewer
+        bits, `sizes` holds each increment's size as a fraction of the usual size.
         """
         if not self.down:
             return 0
@@ -53,10 +61,10 @@ class BodySizes:
 def body_sizes(
     fragments: Sequence[FragmentLayout | int], up: Codec, down: Codec, initial: Codec = "fp32"
 ) -> BodySizes:
-    """The sizes of these fragments' tiles. `initial` is the model's dtype.
+    """Compute the body sizes of these fragments for the given codecs.
 
-    For a large fragment its number of values will do, because the tiles' headers and zeros hardly
-    count there.
+    `initial` is the model's dtype. A fragment is given as its layout or just its number of values.
+    The number is accurate enough for a large fragment, where headers and padding hardly count.
     """
 
     def sizes(codec: Codec) -> tuple[int, ...]:
@@ -72,14 +80,17 @@ def body_sizes(
 
 @dataclass(slots=True)
 class Lane:
-    """One direction of a link. Its rate may change during the run."""
+    """One direction of a link, which sends one body at a time."""
 
     bytes_s: float = 0.0
+    """The bandwidth; 0 means no limit. It may change during the run."""
     num_bytes: int = 0
+    """The total number of bytes sent."""
     free_at_s: float = 0.0
+    """When the last queued body will have been sent."""
 
     def send(self, now_s: float, num_bytes: int) -> float:
-        """Send a body after those before it. Returns when its last byte is sent."""
+        """Queue a body behind the earlier ones. Returns the time at which its last byte is sent."""
         begins_s = max(now_s, self.free_at_s)
         ends_s = begins_s + (num_bytes / self.bytes_s if self.bytes_s else 0.0)
         self.free_at_s = ends_s
@@ -87,8 +98,10 @@ class Lane:
         return ends_s
 
     def carry(self, now_s: float, num_bytes: int, link: Link) -> tuple[float, float]:
-        """Send a body over a link. Returns the seconds until it has arrived, and the speed that a
-        driver measures for it, whose clock runs during `bulk_s` too.
+        """Send a body over `link`. Returns the seconds until it arrives, and the measured
+        bandwidth.
+
+        The measurement includes the fixed overhead `link.bulk_s`, as a real learner's would.
         """
         took_s = self.send(now_s, num_bytes) - now_s + link.delay_s + link.bulk_s
         if not self.bytes_s or not num_bytes:

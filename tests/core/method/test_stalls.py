@@ -127,5 +127,5 @@ def test_slow_steps_and_an_absent_syncer_are_no_stall() -> None:
         run[name].cut_link()
     run.go(5 * HOUR_S)
     for name in "ab":
-        run[name].mend_link()
+        run[name].restore_link()
     assert not stopped(run.go(HOUR_S)) and run.syncer.state.phase == TRAINING

@@ -44,7 +44,7 @@ def streams(seed: int) -> dict[str, list[Event]]:
     world.learners["a"].cut_link()
     world.learners["b"].next_defect = "non_finite"
     world.run_for(3.0)
-    world.learners["a"].mend_link()
+    world.learners["a"].restore_link()
     world.learners["c"].kill()
     world.run_for(5.0)
     world.learners["c"].start()

@@ -10,7 +10,7 @@ import pytest
 from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.workload.leases import Lease, LeaseBook
-from atoll.simulator.learner_node import ITEMS_PER_STEP
+from atoll.simulator.learner_node import SAMPLES_PER_STEP
 from atoll.simulator.payload import Payload
 from pair import FAST, ROUGH, Run, sail
 
@@ -57,7 +57,7 @@ def test_without_failures_every_item_of_a_pass_is_trained_once() -> None:
     assert unmerged_items(run) == []
     assert book_of(run).repeats == 0
     steps = sum(node.step for node in run.world.learners.values())
-    assert sum(node.repeats for node in run.world.learners.values()) <= 2 * ITEMS_PER_STEP, steps
+    assert sum(node.repeats for node in run.world.learners.values()) <= 2 * SAMPLES_PER_STEP, steps
 
 
 def test_unmerged_items_of_a_killed_learner_are_trained_by_others() -> None:
@@ -87,7 +87,7 @@ def test_every_item_is_merged_despite_many_failures(seed: int) -> None:
         run[name].start()
     run["a"].cut_link()
     run.go(30.0)
-    run["a"].mend_link()
+    run["a"].restore_link()
     run.until(lambda: first_pass_is_over(run), 600.0)
     assert unmerged_items(run) == []
 
@@ -98,7 +98,7 @@ def test_lost_grants_are_sent_again() -> None:
     for node in run.world.learners.values():
         before = node.repeats
         run.until(lambda node=node: bool(node.core.state.run.leases), 30.0)  # type: ignore[misc]
-        assert node.repeats - before < 30 * ITEMS_PER_STEP
+        assert node.repeats - before < 30 * SAMPLES_PER_STEP
     assert book_of(run).num_dealt > 10
 
 
@@ -113,8 +113,8 @@ def test_learner_without_a_link_repeats_its_data() -> None:
     run.go(30.0)
     assert run["a"].step >= steps + 36
     repeats = run["a"].repeats
-    assert repeats > ITEMS_PER_STEP * 10
-    run["a"].mend_link()
+    assert repeats > SAMPLES_PER_STEP * 10
+    run["a"].restore_link()
     run.go(20.0)
     repeats = run["a"].repeats
     run.go(20.0)
@@ -122,7 +122,7 @@ def test_learner_without_a_link_repeats_its_data() -> None:
 
 
 def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
-    small = DATA | {"lease_items": ITEMS_PER_STEP, "max_away_s": 1000.0}
+    small = DATA | {"lease_items": SAMPLES_PER_STEP, "max_away_s": 1000.0}
     run = sail([1.0, 1.0], run=small, H=48, P=2)
     run.at_rest()
     run.go(34.0)

@@ -1,8 +1,8 @@
-"""A run with injected faults, from start to finish.
+"""Runs a demo with injected faults from start to finish, for `atoll chaos` and the benchmarks.
 
-The faults begin once all learners are training, and stop after `minutes`. Then the processes
-that were hit last get time to recover, and the run is stopped. Whatever happens, all processes are
-stopped and all faults are lifted.
+The *storm* is the period in which faults are injected. It begins once all learners are training,
+and lasts for `minutes`. Then the processes that were hit last get time to recover, and the run is
+stopped. Even after an error, all processes are stopped and all faults are ended.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ from atoll.launcher.progress import Progress
 from atoll.launcher.up import Launch
 from atoll.launcher.wanted import Wanted
 
-TOGETHER_S = 600.0
+ALL_TRAINING_S = 600.0
 """The time allowed for all learners to start training."""
 HEAL_S = 120.0
 """The time allowed for recovery after the storm."""
 WARM_ROUNDS = 2.0
-"""How long to wait before the first fault, in units of H steps (one merge of every fragment)."""
+"""How long to wait before the first fault, in rounds (H steps, or one merge of every fragment)."""
 SETTLE_ROUNDS = 1.5
-"""How long to wait after the last recovery, in the same units, so that pending work is merged."""
+"""How many rounds to wait after the last recovery, so that pending work is merged."""
 START_S = 120.0
 """Extra budget, in seconds of training, for learners that start before the others."""
 
 
 def run_for(file: DemoFile, minutes: float) -> DemoFile:
-    """The same run, but with a port, and enough budget for the whole storm."""
+    """Return a copy of `file` with a free port, and enough budget for a storm of `minutes`."""
     train, local = file.train, file.local
     if local.min_step_s <= 0:
         raise SettingsError(
             "local.min_step_s is 0: set it, for example to 0.5. Without it, the other sites "
-            "train faster when one is killed, and the figures are wrong"
+            "train faster when one is killed, and the metrics are wrong"
         )
     steps = (START_S + 60 * minutes + HEAL_S) / local.min_step_s
     steps += WARM_ROUNDS * file.syncer.protocol.H
@@ -80,7 +80,7 @@ class Campaign:
     session: Session = field(init=False)
     links: Links = field(init=False)
     injector: Injector = field(init=False)
-    _together_s: float = float("inf")
+    _all_training_s: float = float("inf")
     _status: Status = field(default_factory=Status)
 
     def run(self) -> Generator[Progress, None, None]:
@@ -93,7 +93,7 @@ class Campaign:
         with ExitStack() as stack:
             stack.callback(self.links.close)
             self.links.open()
-            launch = Launch(Wanted(sites, folder, adapt=self._exposed))
+            launch = Launch(Wanted(sites, folder, adapt=self._with_fault_hooks))
             self.session = Session(self.file, launch, self._on_progress)
             run_dir = folder.state / sites.name
             targets = Targets(self.links, self.file.names, run_dir, self.orders)
@@ -118,7 +118,7 @@ class Campaign:
 
     @property
     def orders(self) -> Path:
-        """The folder through which the processes get their orders."""
+        """The folder with the files that tell processes to simulate a fault (see `orders.py`)."""
         return self.root / "links"
 
     @property
@@ -150,9 +150,11 @@ class Campaign:
         """How long it takes to merge every fragment once."""
         return self.file.syncer.protocol.H * self.file.local.min_step_s
 
-    def _exposed(self, part: Part) -> Part:
-        """The part as a process that obeys orders. A learner gets its own link, and a liar joins as
-        a guest.
+    def _with_fault_hooks(self, part: Part) -> Part:
+        """Change a part (the syncer or a site) before it is launched, so that faults can hit it.
+
+        Its command runs through `victim.py`. A site connects through its own proxied link, and
+        joins as a guest if a fault will make it lie.
         """
         self.orders.mkdir(exist_ok=True)
         victim = obeying(self.orders, part.name)
@@ -175,9 +177,9 @@ class Campaign:
         all learners are training.
         """
         progress = session.launch.progress
-        answers = progress.status is not self._status  # each answer is a new object
+        has_answered = progress.status is not self._status  # each answer is a new object
         self._status = progress.status
-        self.injector.note(self._status if answers else {})
+        self.injector.note(self._status if has_answered else {})
         if self.begun_s < 0:
             self._begin_when_all_train(progress)
         self.on_progress(self)
@@ -188,15 +190,15 @@ class Campaign:
             member for member in members if member["step"] > 0 and member["state"] == "live"
         ]
         if len(training) == self.file.local.learners and max(versions_in(progress.status)) > 0:
-            self._together_s = min(self._together_s, self.now_s)
-        if self.now_s >= self._together_s + WARM_ROUNDS * self._round_s:
+            self._all_training_s = min(self._all_training_s, self.now_s)
+        if self.now_s >= self._all_training_s + WARM_ROUNDS * self._round_s:
             self.begun_s = self.now_s
             self.session.launch.say(
                 "run", f"all {len(training)} sites are training: starting the faults"
             )
             self.injector.begin()
-        elif self.now_s > TOGETHER_S:
+        elif self.now_s > ALL_TRAINING_S:
             raise EngineError(
                 f"only {len(training)} of {self.file.local.learners} sites are training "
-                f"after {TOGETHER_S:.0f} s: see {self.root / 'logs'}, or start fewer"
+                f"after {ALL_TRAINING_S:.0f} s: see {self.root / 'logs'}, or start fewer"
             )

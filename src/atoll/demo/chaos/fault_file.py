@@ -1,5 +1,6 @@
-"""A fault file: which faults happen and when, either listed one by one or drawn at random.
+"""Reads the input file of `atoll chaos`, and turns it into a schedule of faults.
 
+Faults are listed one by one, or drawn at random (a *storm*), or both:
     run = "../../configs/laptop.toml"   the run file, relative to this one
     minutes = 10                        how long faults go on
     seed = 0                            decides the times, kinds and targets of a storm
@@ -41,7 +42,7 @@ AboveZero = Annotated[float, Meta(gt=0, le=1e9)]
 
 @dataclass(frozen=True, slots=True)
 class TimedFault:
-    """A fault with its time. `at_s` counts from the warm-up's end. `for_s` is 0 if it's instant."""
+    """A scheduled fault. `at_s` counts from the warm-up's end. `for_s` is 0 if it's instant."""
 
     at_s: ZeroOrMore
     kind: str
@@ -64,7 +65,7 @@ class TimedFault:
 
 @dataclass(frozen=True, slots=True)
 class StormSettings:
-    """Random faults: how many, of which kinds, and how long a process rests between faults."""
+    """The [storm] table: how many random faults there are, of which kinds, and how far apart."""
 
     faults_per_hour: AboveZero = 125.0
     mix: dict[str, ZeroOrMore] = field(default_factory=dict)
@@ -74,7 +75,7 @@ class StormSettings:
     for_scale: AboveZero = 1.0
     """Scales the usual duration of each fault."""
     spares: tuple[str, ...] = ()
-    """Learners that are never killed."""
+    """The names of learners that are never killed."""
 
     def __post_init__(self) -> None:
         for name in self.mix:
@@ -112,7 +113,7 @@ class FaultFile:
 
 
 def read_fault_file(path: Path) -> FaultFile:
-    """Read a fault file. A run file instead stands for the default storm on that run."""
+    """Read a fault file. If `path` is a run file instead, use the default storm on that run."""
     if isinstance(read_toml(path).get("run"), Mapping):
         return FaultFile(path.name, storm=StormSettings())
     return read_with(path, parse_fault_file)
@@ -153,29 +154,29 @@ def _draw_storm(storm: StormSettings, file: FaultFile, learners: Sequence[str]) 
             "storm.spares lists every site, so none can be killed: remove one, or set kill = 0 "
             "in [storm.mix]"
         )
-    dice, length_s = random.Random(file.seed), 60 * file.minutes
+    rng, length_s = random.Random(file.seed), 60 * file.minutes
     num_faults = max(1, round(storm.faults_per_hour * file.minutes / 60))
-    times = sorted(dice.uniform(0, length_s) for _ in range(num_faults))
+    times = sorted(rng.uniform(0, length_s) for _ in range(num_faults))
     shares = storm.shares
     free_s = dict.fromkeys([SYNCER, *learners], 0.0)  # when each process may be hit again
     faults = []
     for at_s in times:
-        kind = KINDS[dice.choices(list(shares), list(shares.values()))[0]]
-        lasts_s = storm.for_scale * dice.uniform(*kind.for_s)
+        kind = KINDS[rng.choices(list(shares), list(shares.values()))[0]]
+        lasts_s = storm.for_scale * rng.uniform(*kind.for_s)
         for_s = min(round(lasts_s, 1), length_s)
         spares = storm.spares if kind.group == "kill" else ()
         targets = {name: time_s for name, time_s in free_s.items() if name not in spares}
-        who = _target(kind, targets, at_s, dice)
+        who = _target(kind, targets, at_s, rng)
         at_s = min(max(at_s, free_s[who]), length_s - for_s)
         free_s[who] = at_s + for_s + storm.rest_s
         faults.append(TimedFault(round(at_s, 1), kind.name, who, for_s))
     return faults
 
 
-def _target(kind: Kind, free_s: dict[str, float], at_s: float, dice: random.Random) -> str:
+def _target(kind: Kind, free_s: dict[str, float], at_s: float, rng: random.Random) -> str:
     """Pick a random target whose rest period is over, or else the one that is ready first."""
     if kind.aim == SYNCER:
         return SYNCER
     learners = [name for name in free_s if name != SYNCER]
     rested = [name for name in learners if free_s[name] <= at_s]
-    return dice.choice(rested) if rested else min(learners, key=lambda name: free_s[name])
+    return rng.choice(rested) if rested else min(learners, key=lambda name: free_s[name])

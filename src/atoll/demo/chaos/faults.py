@@ -1,7 +1,8 @@
-"""Injects faults and lifts them.
+"""Causes each kind of fault in `kinds.py`, and *lifts* (ends) it again.
 
-Only the injector's thread does this. `lift_all` ends all faults that are still active, so that none
-outlives the run.
+A fault is a signal to a process, a change to a proxied link, or a file that tells a process to
+simulate the fault. `injector.py` decides when to call this module. `lift_all` ends all faults that
+are still active, so that none outlives the run.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ SHAPES: dict[str, tuple[Shape, Shape]] = {
 }
 """How the link behaves during each kind of fault: towards the syncer, and back."""
 DEATH_S = 10.0
+"""The longest time to wait for a killed process to exit."""
 
 
 @dataclass(slots=True)
 class Targets:
-    """Everything that faults can hit: the processes that obey `orders`, and the learners' links."""
+    """Everything that faults can hit: the syncer's and learners' processes, and their links."""
 
     links: Links
     learners: Sequence[str]
@@ -52,6 +54,7 @@ class Targets:
     orders: Path
     """The folder for files that tell a process to simulate a fault (`demo/chaos/orders.py`)."""
     _frozen: dict[str, int] = field(default_factory=dict)
+    """The process ID of each target that is currently stopped with SIGSTOP, by name."""
 
     def begin(self, fault: TimedFault) -> str | None:
         """Inject a fault. Returns a note to show (often empty), or None if the target is down."""
@@ -82,7 +85,7 @@ class Targets:
         return ""
 
     def lift(self, who: str) -> None:
-        """End whichever fault this process has."""
+        """End the active fault of the process named `who`, if it has one."""
         if who in self._frozen:
             _send(self._frozen.pop(who), signal.SIGCONT)
             self._tell_frozen()
@@ -109,7 +112,10 @@ def _send(pid: int, number: signal.Signals) -> None:
 
 
 def tear_log(run_dir: Path) -> str:
-    """Write half of a log entry under a temporary name, as a power loss would leave it."""
+    """Write half of a log entry under a temporary name, as a power loss would leave it.
+
+    Returns a note for the user.
+    """
     newest = max((run_dir / LOG).iterdir(), default=None)
     if newest is None:
         return "the log is empty, so there is nothing to damage"
@@ -119,7 +125,10 @@ def tear_log(run_dir: Path) -> str:
 
 
 def tear_snapshot(run_dir: Path) -> str:
-    """Truncate the newest snapshot to half its size, if it and the previous one are intact."""
+    """Truncate the newest snapshot to half its size, if it and the previous one are intact.
+
+    Returns a note for the user.
+    """
     blobs = FolderBlobs(run_dir)
     last_two = own_names(blobs, SNAPSHOTS)[-2:]
     if len(last_two) < 2 or not all(_is_whole(blobs, name) for name in last_two):

@@ -32,13 +32,13 @@ def versions_in(status: Status) -> list[int]:
 
 @dataclass(slots=True)
 class Struck:
-    """An injected fault, and how far its target has recovered."""
+    """An injected fault, and whether its target has recovered."""
 
     fault: Fault
     """The fault as the report lists it."""
     for_s: float
     incarnation: int = 0
-    """The learner's incarnation when it was hit."""
+    """The learner's incarnation when it was hit. The number increases whenever it joins again."""
     back_s: float = -1.0
     """When the syncer's status showed that the target had recovered."""
     merges: int | None = None
@@ -57,18 +57,22 @@ class Struck:
 
 @dataclass(slots=True)
 class Injector:
-    """Call `begin` once all learners are training, `note` with each new status, then `stop`."""
+    """Injects `faults` on schedule, in a background thread.
+
+    Call `begin` once all learners are training, `note` with each new status, and finally `stop`.
+    """
 
     faults: list[TimedFault]
     targets: Targets
     say: Callable[[str, str], None]
-    """Reports who was hit, and what happened."""
+    """Shows a message to the user. It takes the target's name and the text."""
     clock: Callable[[], float]
     struck: list[Struck] = field(default_factory=list)
     """All faults injected so far."""
     left_out: list[TimedFault] = field(default_factory=list)
     """Faults that were still waiting when the run was stopped."""
     error: BaseException | None = None
+    """The exception that ended the thread, if any."""
     _incarnations: dict[str, int] = field(default_factory=dict)
     """Each learner's newest incarnation seen in any status."""
     _stop: threading.Event = field(default_factory=threading.Event)
@@ -98,11 +102,12 @@ class Injector:
                 self.say(fault.who, f"is back, {now_s - fault.at_s:.1f} s after {fault.kind}")
 
     def _has_recovered(self, struck: Struck, status: Status) -> bool:
-        """The syncer has recovered once it merges again. A learner has recovered once P merges
-        (P = number of fragments) have followed the fault, and recent ones include its work.
+        """Whether the status shows that a fault's target has recovered.
 
-        After a kill, counting starts at the restarted learner's first step, because work from
-        before the kill may still be merged.
+        The syncer has recovered once it merges again. A learner has recovered once P merges (P =
+        number of fragments) have followed the fault, and recent merges include its work. After a
+        kill, counting starts at the restarted learner's first step, because work from before the
+        kill may still be merged.
         """
         versions, who = versions_in(status), struck.fault.who
         if not versions:

@@ -1,4 +1,8 @@
-"""The kinds of faults: which process each one hits, how long it lasts and how often it occurs."""
+"""The table of fault kinds that `atoll chaos` can inject.
+
+For each kind, it says which process is hit, how long the fault lasts, and how often it occurs in a
+*storm* (a random series of faults).
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,16 @@ class Kind:
 
     name: str
     aim: Aim
+    """Whether the fault hits a learner or the syncer."""
     group: Group
     for_s: tuple[float, float]
     share: float
-    """Its relative frequency in the default mix. 0 for lies, because detecting a liar takes two
-    honest learners, and not every run has them.
-    """
+    """The kind's relative frequency in the default mix. It is 0 for lies, because detecting a liar
+    takes two honest learners, and not every run has them."""
 
     @property
     def lasts(self) -> bool:
-        """Whether it has a duration."""
+        """Whether the fault has a duration, unlike an instant fault such as a kill."""
         return self.for_s[1] > 0
 
 

@@ -28,7 +28,10 @@ class LinksError(SettingsError):
 
 
 class Links:
-    """`num_links` proxied links to a local `port`. Each listens on its own port (`ports`)."""
+    """Controls the proxy process, which forwards `num_links` links to the local `port`.
+
+    After `open`, link `n` listens on `ports[n]`.
+    """
 
     def __init__(self, port: int, num_links: int) -> None:
         self._target = port
@@ -44,7 +47,7 @@ class Links:
         return self._process.pid
 
     def open(self) -> None:
-        """Start the process."""
+        """Start the proxy process, and read the ports of its links."""
         arguments = [str(self._target), str(self._num_links)]
         self._process = subprocess.Popen(
             [sys.executable, "-m", "atoll.demo.chaos.proxy", *arguments],
@@ -68,7 +71,7 @@ class Links:
         self._order({"frozen": pids})
 
     def close(self) -> None:
-        """End the process. That breaks all connections."""
+        """End the proxy process, which breaks all connections."""
         process, self._process = self._process, None
         if process is None:
             return
@@ -82,6 +85,7 @@ class Links:
         process.stdout.close()
 
     def _order(self, order: dict[str, Any]) -> None:
+        """Send a command to the proxy, and wait until it is acknowledged."""
         with self._lock:
             if self._process is None:
                 return  # the run is over

@@ -45,23 +45,27 @@ class DiskOnOrders(Disk):
 
 
 def obeying(orders: Path, name: str) -> tuple[str, ...]:
-    """The command that runs Atoll in a process that obeys orders (`victim.py`)."""
+    """The command prefix that replaces `atoll`, so that the process simulates ordered faults.
+
+    The command runs `victim.py`. `orders` is the folder of orders, and `name` is the process's
+    name.
+    """
     return (sys.executable, "-m", "atoll.demo.chaos.victim", str(orders.absolute()), name)
 
 
 def announce(orders: Path, name: str) -> None:
-    """Let `pid_of` find this process, for as long as it lives."""
+    """Write this process's ID to a file for `pid_of`. The file stays locked until it exits."""
     fd = os.open(orders / f"pid-{name}", os.O_WRONLY | os.O_CREAT, 0o600)
     fcntl.flock(fd, fcntl.LOCK_EX)
     os.write(fd, f"{os.getpid():<20}".encode())
 
 
 def pid_of(orders: Path, name: str) -> int:
-    """The ID of the process that obeys the orders for `name`; 0 if none is running."""
+    """The ID of the running process called `name` (see `announce`); 0 if none is running."""
     with suppress(FileNotFoundError), (orders / f"pid-{name}").open("r+") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            file.truncate(0)  # so that it isn't taken for the next process's
+            file.truncate(0)  # the process is dead: don't mistake its ID for its successor's
         except BlockingIOError:
             return int(file.read() or 0)
     return 0
@@ -81,7 +85,7 @@ def kind_in(order: Path) -> str:
 
 
 def jump_on_orders(orders: Path, name: str) -> None:
-    """Patch this process's wall clock to be ahead whenever that is ordered."""
+    """Patch this process's wall clock to be an hour ahead while a clock fault is ordered."""
     order = order_for(orders, name)
 
     def time_s() -> float:

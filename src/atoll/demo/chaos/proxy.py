@@ -36,13 +36,14 @@ from atoll.core.arithmetic import ceil_div
 CHUNK_BYTES = 128 << 10
 PACKET_BYTES = 1460
 TURN_S = 0.02
+"""On a link with a speed limit, a connection sends about this long before another gets a turn."""
 RESEND_S = 0.2
 """How long a lost packet delays its connection."""
 CREDIT_S = 0.005
 """When a sleep overshoots, the speed limit makes up for at most this much lost time."""
 LINGER_S = 10.0
-"""How long a learner may go on sending after the syncer has closed its side. It only notices the
-end of an idle connection when it uses that again, and until then we would hold two descriptors."""
+"""How long a learner may keep sending after the syncer has closed its side. Without a limit, we
+would hold two file descriptors until the learner next uses the idle connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +64,10 @@ class Direction:
     """One direction of a link. Its shape is shared by all connections."""
 
     def __init__(self, shape: Shape, seed: int = 0) -> None:
-        self.passes = asyncio.Event()
-        self._dice = random.Random(seed)
+        self.is_open = asyncio.Event()
+        """Set unless this direction is cut. Connections wait for it before they forward anything.
+        """
+        self._rng = random.Random(seed)
         self._free_at_s = 0.0
         self.put(shape)
 
@@ -72,13 +75,15 @@ class Direction:
         """Change the shape."""
         self.shape = shape
         if shape.cut:
-            self.passes.clear()
+            self.is_open.clear()
         else:
-            self.passes.set()
+            self.is_open.set()
 
     def chunk_bytes(self) -> int:
-        """How much a connection may send in one turn. On a thin link, long turns would delay the
-        other connections by seconds, which a real link doesn't.
+        """How many bytes a connection may send in one turn.
+
+        On a slow link, long turns would delay the other connections by seconds, which a real link
+        doesn't do.
         """
         turn_bytes = round(self.shape.mbit_s * 1e6 / 8 * TURN_S) or CHUNK_BYTES
         return max(PACKET_BYTES, min(CHUNK_BYTES, turn_bytes))
@@ -92,7 +97,7 @@ class Direction:
             wait_s += max(0.0, self._free_at_s - now_s)
         if shape.loss > 0:
             packets = ceil_div(num_bytes, PACKET_BYTES)
-            lost = sum(self._dice.random() < shape.loss for _ in range(packets))
+            lost = sum(self._rng.random() < shape.loss for _ in range(packets))
             wait_s += lost * RESEND_S
         return wait_s
 
@@ -104,7 +109,7 @@ class ProxiedLink:
         self.up, self.down = Direction(Shape(), 2 * number), Direction(Shape(), 2 * number + 1)
         self._port = port
         self._connections: list[list[asyncio.StreamWriter]] = []
-        """The learner's end of each connection, and the syncer's unless it is half-open."""
+        """For each connection: the learner's end, and the syncer's end unless it is half-open."""
 
     def reset(self) -> None:
         """Break all current connections. Both ends notice."""
@@ -119,27 +124,29 @@ class ProxiedLink:
                 _break(end)
             del ends[1:]
 
-    async def connect(self, reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+    async def connect(
+        self, reader: asyncio.StreamReader, learner_end: asyncio.StreamWriter
+    ) -> None:
         """Forward a new connection. If the link is cut, the attempt hangs, as a real one would."""
         for direction in (self.up, self.down):
-            await direction.passes.wait()
+            await direction.is_open.wait()
         try:
-            answers, far = await asyncio.open_connection("127.0.0.1", self._port)
+            answers, syncer_end = await asyncio.open_connection("127.0.0.1", self._port)
         except OSError:
-            _break(near)
+            _break(learner_end)
             return
-        ends = [near, far]
+        ends = [learner_end, syncer_end]
         self._connections.append(ends)
 
         async def pump_answers() -> None:
-            await _pump(answers, near, self.down, ends)
+            await _pump(answers, learner_end, self.down, ends)
             if len(ends) == 2:  # otherwise it is half-open, and the learner mustn't notice
-                asyncio.get_running_loop().call_later(LINGER_S, near.close)
+                asyncio.get_running_loop().call_later(LINGER_S, learner_end.close)
 
-        await asyncio.gather(_pump(reader, far, self.up, ends), pump_answers())
+        await asyncio.gather(_pump(reader, syncer_end, self.up, ends), pump_answers())
         self._connections.remove(ends)
-        near.close()
-        far.close()
+        learner_end.close()
+        syncer_end.close()
 
 
 async def _pump(
@@ -151,19 +158,19 @@ async def _pump(
     """Forward bytes in one direction until the source ends, then forward the end of stream."""
     with suppress(OSError):
         while data := await source.read(direction.chunk_bytes()):
-            await direction.passes.wait()
+            await direction.is_open.wait()
             await asyncio.sleep(direction.wait_s(len(data), time.monotonic()))
             if len(ends) == 2:
                 target.write(data)
                 await target.drain()
-    await direction.passes.wait()
+    await direction.is_open.wait()
     if len(ends) == 2:
         with suppress(OSError):
             target.write_eof()
 
 
 def _break(end: asyncio.StreamWriter) -> None:
-    """Reset a connection."""
+    """Close a connection with a TCP reset."""
     with suppress(OSError):
         linger = struct.pack("ii", 1, 0)
         end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)

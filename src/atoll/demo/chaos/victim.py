@@ -1,9 +1,11 @@
-"""Runs an `atoll` command in a process that obeys the orders of `atoll chaos`.
+"""Runs an `atoll` command in a process that can simulate faults for `atoll chaos`.
 
     python -m atoll.demo.chaos.victim ORDERS NAME learner --invite ...
 
-It patches the clock, the disk and what a learner sends. The commands themselves know nothing about
-chaos, and a lie passes through encoding and the syncer's checks like any other pseudo-gradient.
+ORDERS is the folder in which the injector creates a file to order a fault (see `orders.py`), and
+NAME is this process's name. This module patches the clock, the disk and what a learner uploads. The
+commands themselves know nothing about fault injection, so a *lie* (a falsified pseudo-gradient)
+goes through encoding and the syncer's checks like an honest one.
 """
 
 from __future__ import annotations
@@ -26,11 +28,12 @@ from atoll.learner.transfers import Transfers
 from atoll.tensors.tile_files import TileFile
 
 CLAIMS = 60
-"""With `boast`, a learner multiplies its token count by this. Just below the syncer's limit."""
+"""The factor by which the `boast` fault inflates token counts. It is just below the syncer's limit.
+"""
 
 
 def _noise(work: Tensor) -> Tensor:
-    """Always the same noise, because fresh noise would average out."""
+    """Noise 9 times as large as `work`. The seed is fixed, as fresh noise would average out."""
     return 9 * work.std() * torch.randn(work.shape, generator=torch.Generator().manual_seed(1))
 
 
@@ -39,11 +42,11 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
     "noise": _noise,
     "boast": torch.zeros_like,
 }
-"""For each kind of lie, what the learner sends instead of its work."""
+"""For each kind of lie, a function from the honest pseudo-gradient to the one that is sent."""
 
 
 def lie_on_orders(orders: Path, name: str) -> None:
-    """Patch this process's learner to lie whenever that is ordered."""
+    """Patch this process's learner to falsify its uploads while a lie is ordered."""
     order = order_for(orders, name)
     honest, step = Transfers.encoded, Learner.step
 

@@ -40,7 +40,7 @@ _BUILD_RECORDS = ("_sysconfigdata", "config-")  # differ between builds of the s
 
 @dataclass(frozen=True, eq=False)
 class Windows:
-    """The windows of a text in memory."""
+    """A dataset of non-overlapping windows of a text. Each window has `context` + 1 tokens."""
 
     tokens: npt.NDArray[np.uint8]
     context: int
@@ -144,5 +144,5 @@ def _split(documents: Iterable[tuple[bytes, bytes]], settings: DataSettings) -> 
 
 
 def _fraction(key: bytes) -> float:
-    """A number from 0 to 1 that only depends on `key`."""
+    """Hash `key` to a number from 0 to 1."""
     return int.from_bytes(hashlib.sha256(key).digest()[:6], "big") / 2**48

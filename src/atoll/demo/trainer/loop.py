@@ -1,4 +1,8 @@
-"""The built-in trainer's loop, which `atoll learner` runs."""
+"""The built-in trainer's loop, which `atoll learner` runs.
+
+It is an ordinary PyTorch loop that joins a run with `atoll.join`. Each site of `atoll demo` and
+`atoll chaos` runs it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,11 @@ def take_part(
     min_step_s: float,
     metrics_file: Path | None,
 ) -> Learner:
-    """Train until the run is over or this learner has to leave."""
+    """Build the model, join the run, and train until the run ends or this site has to leave.
+
+    Each step takes at least `min_step_s`, and appends a line of JSON to `metrics_file` if that is
+    given. Returns the closed learner, which knows why the training ended.
+    """
     try:
         torch.empty(0, device=settings.device)
     except (RuntimeError, AssertionError) as error:  # AssertionError: not in this torch build
@@ -60,10 +68,10 @@ def _train(
     min_step_s: float,
     metrics_file: Path | None,
 ) -> None:
-    """The training loop.
+    """Run the training loop.
 
-    Three things differ from an ordinary one: the learning rate follows the progress of the whole
-    run, batches come from the run's data leases, and `learner.step` reports each step.
+    Three things differ from an ordinary loop: the learning rate follows the progress of the whole
+    run, the run decides which samples this site gets, and `learner.step` reports each step.
     """
     began_s = time.monotonic()
     for step, batch in enumerate(learner.batches(source, settings.batch_size), start=1):

@@ -143,7 +143,7 @@ class Decoder(nn.Module):
 
     @property
     def model_files(self) -> ModelFiles:
-        """What transformers needs to load an export of this model."""
+        """The config.json that transformers needs to load an export of this model."""
         return ModelFiles({"config.json": json.dumps(to_hf_config(self.settings), indent=2)})
 
 
@@ -152,7 +152,7 @@ def build_model(settings: ModelSettings, seed: int) -> Decoder:
     """Make a decoder with random weights, in float32 on the CPU.
 
     Matrices have a variance of 1 / fan-in, so that their output is about as large as their input.
-    Those that write to the residual stream are scaled down to keep it from growing with depth.
+    Matrices that write to the residual stream are scaled down, so that it doesn't grow with depth.
     """
     with torch.random.fork_rng(devices=[]):  # torch's own initialization uses the global state
         model = Decoder(settings)

@@ -1,7 +1,7 @@
-"""The settings of the built-in trainer, from `KEY=VALUE` words or a table.
+"""The settings of the built-in trainer, from `KEY=VALUE` arguments or a TOML table.
 
-This module doesn't import torch or numpy, so that reading them only takes milliseconds. The
-type annotations specify the limits.
+This module doesn't import torch or numpy, so that reading the settings only takes milliseconds. The
+type annotations specify the allowed ranges.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ModelSettings:
     """The shape of the decoder. The defaults give it 0.1 million parameters."""
 
     vocab_size: int = dataclasses.field(default=256, metadata=INTERNAL)
-    """One for each byte: the built-in trainer has no tokenizer."""
+    """One token for each byte value: the built-in trainer has no tokenizer."""
     dim: Count = 64
     """Width of the residual stream: values per token."""
     num_layers: Count = 2
@@ -110,7 +110,7 @@ class TrainSettings:
 
 
 def table_in(words: Iterable[str]) -> dict[str, Any]:
-    """The table for words such as `model.dim=96`. A value that isn't JSON is text."""
+    """Parse arguments such as `model.dim=96` into a nested dict. Non-JSON values stay strings."""
     table: dict[str, Any] = {}
     for word in words:
         key, equals, text = word.partition("=")
@@ -125,7 +125,7 @@ def table_in(words: Iterable[str]) -> dict[str, Any]:
 
 
 def words_of(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    """The opposite of `table_in`."""
+    """Turn a nested dict into `KEY=VALUE` arguments that `table_in` can parse."""
     for key, value in table.items():
         if isinstance(value, Mapping):
             yield from words_of(value, f"{key}.")

@@ -1,7 +1,7 @@
-"""A training step, its learning rate, and an evaluation.
+"""The built-in trainer's optimizer, training step, learning rate schedule and evaluation.
 
-A step doesn't wait for the device: it returns the loss as a tensor. Evaluations always use the same
-windows.
+A step doesn't synchronize with the device: it returns the loss as a tensor. Evaluations always use
+the same samples, so their results are comparable.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def evaluate(model: nn.Module, source: Windows, num_batches: int, batch_size: in
 
 
 FINAL_SHARE = 0.1
-"""The learning rate at the end of the run, as a fraction of the peak rate."""
+"""The learning rate at the end of the run, as a fraction of the peak learning rate."""
 
 
 def learning_rate_factor(progress: float, settings: OptimizerSettings) -> float:

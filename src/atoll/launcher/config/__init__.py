@@ -1,1 +1,6 @@
-"""The settings and files of a run on the user's machine: the run file and the run folder."""
+"""A run's settings and files on the user's machine.
+
+The *run file* is the TOML file with a run's settings: `run_file.py` and `sites.py` read it, and
+`template.py` writes a new one. The *run folder* (`run_folder.py`) holds the run's keys, logs and
+state.
+"""

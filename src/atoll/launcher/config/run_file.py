@@ -1,8 +1,10 @@
-"""Reads run files, checks them, and compares them.
+"""Reads, validates and compares run files, which are the TOML files with a run's settings.
 
-A run file has the tables [run], [job], [protocol], [merge], [outer] and [service], which become the
-`SyncerSettings`. How to train is up to each site's command. The tables that say where the run takes
-place are in `sites.py`.
+This module handles the tables [run], [job], [protocol], [merge], [outer] and [service], which
+become the `SyncerSettings`. `sites.py` handles the tables that say where the syncer and the sites
+run. Training hyperparameters aren't in the run file: they belong to each site's command.
+
+In this package, `plain` means a file's content as `tomllib` returns it: nested dicts.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def read_with(path: Path, check: Callable[[dict[str, Any]], T]) -> T:
-    """Read a TOML file, and let `check` make settings of it. Its errors get the file's name."""
+    """Read a TOML file, and convert it with `check`. Errors are prefixed with the file's path."""
     plain = read_toml(path)
     try:
         return check(plain)
@@ -89,17 +91,19 @@ def parse(plain: Mapping[str, Any]) -> SyncerSettings:
             raise SettingsError(unknown_key(key, SYNCER_KEYS))
         if key not in TOP_LEVEL_KEYS and not isinstance(value, Mapping):
             raise SettingsError(f"{key} = {value!r}: this has to be a table of settings")
-    homes = {key: name for name, kind in SYNCER_TABLES.items() for key in names_for_users(kind)}
+    table_of_key = {
+        key: name for name, kind in SYNCER_TABLES.items() for key in names_for_users(kind)
+    }
     for name, kind in SYNCER_TABLES.items():
         for key in plain.get(name, {}):
-            if key in homes and key not in names_for_users(kind):
-                raise SettingsError(f"{name}.{key} belongs in [{homes[key]}]: move it there")
+            if key in table_of_key and key not in names_for_users(kind):
+                raise SettingsError(f"{name}.{key} belongs in [{table_of_key[key]}]: move it there")
         refuse_unknown(kind, plain.get(name, {}), name)
     return settings_from(plain)
 
 
 def to_plain(settings: SyncerSettings) -> dict[str, Any]:
-    """The tables that `parse` reads, with every default spelled out."""
+    """Convert settings back to the tables that `parse` reads, with every default spelled out."""
     merge = settings.numbers()["merge"]  # "auto" where the initial weights decide
     outer = merge.pop("outer")
     return {
@@ -155,7 +159,7 @@ def differences(old: SyncerSettings, new: SyncerSettings, tables: Sequence[str])
 
 
 def ignored_changes(run: SyncerSettings, asked: SyncerSettings) -> Iterator[str]:
-    """A message for each change in the run file that is ignored because the run has started."""
+    """Yield a message for each [service] setting in which the running `run` differs from `asked`."""
     for change in differences(run, asked, ["service"]):
         yield (
             f"{change.key} keeps its original value, {change.old!r}, instead of "

@@ -1,17 +1,23 @@
-"""The run folder, with everything that belongs to a run.
+"""The run folder, which holds a run's settings, keys, state and logs on the user's machine.
 
-NAME.toml       the run file, as the user wrote it, or as `atoll init` or `atoll up` did for them
-run.toml        Atoll's record of all settings in force, including the defaults
-run.invite      lets learners join under any name (mode 0600)
-keys/           the run's secret, and the syncer's certificate if the run uses TLS
-state/          the run's log, unless that is in a bucket or a shared folder
-tapes/          recordings of everything that the syncer and the learners decided
-learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
-logs/           what the processes printed
-report.json     how the run went
-up/             what `atoll up` keeps: where the parts are, and those on this machine
+`RunFolder` is the one place that knows the folder's layout:
 
-`atoll up` puts it in `.atoll/runs/NAME`, where no trainer writes.
+    NAME.toml       the run file, written by the user, `atoll init` or `atoll up`
+    run.toml        Atoll's record of all settings in force, including the defaults
+    run.invite      lets learners join under any name (mode 0600)
+    keys/           the run's secret, and the syncer's certificate if the run uses TLS
+    state/          the run's log (its durable state), unless it is in a bucket or shared folder
+    tapes/          recordings of everything that the syncer and the learners decided
+    learners/NAME/  a learner's metrics.jsonl, its copy of the model, and perhaps its own invite
+    logs/           the output of the processes
+    report.json     the final report of a demo
+    up/             the launcher's records, and the files of parts that run on this machine
+
+A *part* is the syncer or a site, as started by the launcher. `atoll up` puts the run folder in
+`.atoll/runs/NAME`, where no trainer writes.
+
+This module also has the helpers that commands use to find a run, pick a free port, and write a
+folder atomically.
 """
 
 from __future__ import annotations
@@ -65,10 +71,10 @@ from atoll.syncer.settings import SyncerSettings
 if TYPE_CHECKING:
     from atoll.syncer.service import SyncerOptions
 
-MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
+PROTOCOL_MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
 """The keys of [protocol] that may change when a run is resumed."""
 RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
-"""The same for [run]."""
+"""The keys of [run] that may change when a run is resumed."""
 LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
 
@@ -85,7 +91,7 @@ class RunFolder:
 
     @property
     def run_file(self) -> Path:
-        """The run file. The runs of `atoll demo` and `atoll chaos` have none."""
+        """The path of the run file. Runs of `atoll demo` and `atoll chaos` have no such file."""
         return self.root / run_file_name(read_invite(self.invite).run)
 
     @property
@@ -110,7 +116,7 @@ class RunFolder:
 
     @property
     def certificate_key(self) -> Path:
-        """The certificate's key."""
+        """The private key of the syncer's certificate."""
         return self.root / "keys" / "server.key"
 
     @property
@@ -120,12 +126,12 @@ class RunFolder:
 
     @property
     def places(self) -> Path:
-        """The file that says where `atoll up` has put each part."""
+        """The file that records on which machine `atoll up` has started the syncer and each site."""
         return self.root / "up" / "places.json"
 
     @property
     def left_off(self) -> Path:
-        """The same for the parts that the run no longer has."""
+        """The file that records the machines of parts that are no longer in the run."""
         return self.root / "up" / "left-off.json"
 
     @property
@@ -150,27 +156,29 @@ class RunFolder:
 
     @property
     def claims(self) -> Path:
-        """The folder in which the sites on this machine note where they write."""
+        """The folder in which the sites on this machine record which paths they write to."""
         return self.root / "up" / "claims"
 
     @property
     def chosen_folders(self) -> Path:
-        """Where `atoll up` notes the parts that have a `folder` of their own on their machines."""
+        """Where `atoll up` records the parts whose table sets a custom `folder` on their machine."""
         return self.root / "up" / "folders"
 
     @property
     def earlier_model(self) -> Path:
-        """A file with the path of the model that this run continues, until the syncer has that."""
+        """A file with the path of the model that this run continues. It exists until the syncer has
+        received that model.
+        """
         return self.root / "up" / "earlier-model"
 
     @property
     def earlier_account(self) -> Path:
-        """The file with what the run had done and cost before it lost its log."""
+        """The file with the run's progress and costs from before its log was lost."""
         return self.root / "up" / "earlier-account.json"
 
     @property
     def was_fetched(self) -> Path:
-        """A file that exists once `atoll down` has the model, so that the syncer may be gone."""
+        """A file that exists once `atoll down` has fetched the model, so the syncer may be gone."""
         return self.root / "up" / "was-fetched"
 
     @property
@@ -180,7 +188,10 @@ class RunFolder:
 
     @property
     def earlier_ids(self) -> list[str]:
-        """A run gets a new ID whenever it loses its log, so that the old syncer can't join it."""
+        """The run's previous IDs, oldest first.
+
+        A run gets a new ID whenever its log is lost, so that the old syncer can't take part in it.
+        """
         path = self.root / "up" / "earlier-ids"
         return path.read_text(encoding="utf-8").split() if path.exists() else []
 
@@ -190,8 +201,10 @@ class RunFolder:
         return [*self.earlier_ids, *filter(None, [self.run_id])]
 
     def give_up_id(self) -> None:
-        """Delete the run's keys and settings, so that `admit` can give it a new ID. If that is
-        interrupted, the ID is among the `earlier_ids`, and this has to be called again.
+        """Delete the run's keys and settings, so that `admit` can give the run a new ID.
+
+        The ID is first added to `earlier_ids`. If the current ID is found there, this call was
+        interrupted and has to be repeated.
         """
         write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
         delete_own(self.root, OF_ONE_ID)
@@ -214,7 +227,9 @@ class RunFolder:
         return self.invite.exists() and bool(read_invite(self.invite).store)
 
     def own_secret(self) -> Secret:
-        """The run's secret. It grants full access."""
+        """Read the run's secret, which grants full access. Raises SettingsError if it is missing or
+        doesn't match the invite.
+        """
         if not self.secret.exists():
             raise SettingsError(
                 f"{address_of(self.root)} doesn't contain the run's secret: use the run's "
@@ -246,12 +261,12 @@ class RunFolder:
 
     @property
     def tapes(self) -> Path:
-        """The folder that holds the tapes."""
+        """The folder with the recordings of the syncer's and the learners' events and decisions."""
         return self.root / "tapes"
 
     @property
     def report(self) -> Path:
-        """The report on how the run went."""
+        """The final report of `atoll demo` or `atoll chaos`."""
         return self.root / "report.json"
 
     def metrics(self, learner: str) -> Path:
@@ -291,11 +306,12 @@ class RunFolder:
     def admit(
         self, run: str, addresses: Sequence[Address], has_tls: bool, store: str = ""
     ) -> Invite:
-        """Create the secret, certificates and invite for a new run.
+        """Create the secret, certificate and invite for a new run. Nothing is overwritten.
 
-        `addresses` are where learners reach the syncer and, if there is one, the standby. The
-        certificate is valid for all of them. A run in a `store` has no addresses. It reserves
-        that store, and its invite is also written there. Nothing is overwritten.
+        `addresses` are where learners reach the syncer and, if there is one, the standby syncer.
+        The certificate is valid for all of them. A run that communicates through a `store` (a
+        bucket or shared folder) has no addresses. That store is reserved for the run, and gets a
+        copy of the invite.
         """
         hosts = list(dict.fromkeys(address.host for address in addresses))
         made = make_certificate(run, hosts) if has_tls else None
@@ -323,16 +339,18 @@ class RunFolder:
         write_resolved(self.resolved, settings)
 
     def resume(self, asked: SyncerSettings) -> SyncerSettings:
-        """Continue the run in this folder. Raises SettingsError if the settings have changed.
+        """Return the settings with which to continue the run, given those `asked` for in the run
+        file.
 
-        Some changes are allowed. The budget may be raised, even after the run has ended. `K`,
-        `on_quorum_loss`, `guest_share`, `RUN_MAY_CHANGE`, [job] and [service] may change too, but
-        the syncer keeps its addresses because they are in the invites.
+        Raises SettingsError if a setting has changed that must not. The budget may be raised, even
+        after the run has ended. The keys in `PROTOCOL_MAY_CHANGE` and `RUN_MAY_CHANGE`, [job] and
+        [service] may change too, but the syncer keeps its addresses because they are in the
+        invites.
         """
         self.check_version()
         kept = read_run_file(self.resolved)
         old, old_service = kept.run, kept.service
-        # `up` has set these.
+        # `atoll up` sets these two values, so the run file doesn't have them.
         asked = asked.with_table(
             "run", done_before=old.done_before, training_before=old.training_before
         )
@@ -344,7 +362,7 @@ class RunFolder:
         changes = [
             change
             for change in differences(kept, asked, fixed)
-            if change.key.removeprefix("protocol.") not in MAY_CHANGE
+            if change.key.removeprefix("protocol.") not in PROTOCOL_MAY_CHANGE
             and change.key.removeprefix("run.").partition(".")[0] not in RUN_MAY_CHANGE
             and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
         ]
@@ -383,7 +401,10 @@ class RunFolder:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep other commands from starting or ending this run. Raises FolderBusyError."""
+        """Lock the folder, so that no other command starts or ends this run at the same time.
+
+        Raises FolderBusyError if another command holds the lock.
+        """
         new_folders = [path for path in (self.root, *self.root.parents) if not path.exists()]
         self.root.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(self.root, os.O_RDONLY)
@@ -404,10 +425,10 @@ class RunFolder:
             os.close(descriptor)
 
     def delete(self) -> list[str]:
-        """Delete what Atoll has written here. Returns whatever else there is, files first."""
+        """Delete the files that Atoll has written here. Returns the remaining paths, files first."""
         invite = read_invite(self.invite)
         delete_file(self.run_file)
-        if self.root.parent == RUNS:  # anywhere else, it is the user's
+        if self.root.parent == RUNS:  # in any other folder, .gitignore is the user's file
             delete_file(self.root / ".gitignore")
         for name in ("syncer", *(path.name for path in self.root.glob("learners/*"))):
             delete_file(self.log(name))
@@ -427,7 +448,7 @@ class RunFolder:
 
 
 def run_file_name(run: str) -> str:
-    """What a run's file is called in its folder. The name `run.toml` is taken."""
+    """The name of the run file in a run's folder. It can't be `run.toml`, which Atoll writes."""
     return f"{run}.toml" if run != "run" else "my-run.toml"
 
 
@@ -437,7 +458,11 @@ def folder_named(name: str) -> RunFolder:
 
 
 def file_of_run(run: str, directory: Path | None) -> Path | None:
-    """The run file for what the user typed: a file, a run's name, or its folder."""
+    """Find the run file for an argument that is a file, a run's name or a run's folder.
+
+    `directory` replaces the default folder of a run with that name. Returns None if there is no
+    such file.
+    """
     folders = (RunFolder(directory) if directory else folder_named(run), RunFolder(Path(run)))
     kept = [folder.run_file for folder in folders if folder.invite.exists()]
     return next((path for path in (Path(run), Path(f"{run}.toml"), *kept) if path.is_file()), None)
@@ -464,10 +489,11 @@ def invite_at(path: Path) -> Invite:
 
 
 def free_port(wanted: int = 0) -> int:
-    """A free port on this machine: the one that is wanted, or else one below 32768.
+    """Return a free port on this machine: `wanted` if it is free, or else a random port.
 
-    Some seconds pass before the caller listens on it. The system gives only higher ports to
-    outgoing connections, and no other call of this function picks the port during the next minute.
+    Some seconds pass before the caller listens on the port. To keep a random port free until then,
+    it is below 32768, where the system doesn't pick ports for outgoing connections, and it is
+    reserved against other calls of this function for a minute.
     """
     if wanted:
         with suppress(OSError), socket.create_server((LOOPBACK, wanted)):
@@ -481,14 +507,15 @@ def free_port(wanted: int = 0) -> int:
 
 
 def _reserve(port: int) -> None:
-    """Leave a closed connection on the port, which the system remembers for a minute (TIME_WAIT).
+    """Reserve a port by leaving a closed connection on it, which lingers for a minute (TIME_WAIT).
 
-    Raises OSError if the port has one already, or is in use. Servers can still listen there,
-    because they set SO_REUSEADDR.
+    Raises OSError if the port is already reserved or in use. Servers can still listen on a reserved
+    port, because they set SO_REUSEADDR.
     """
     with socket.socket() as listener:
         listener.bind((LOOPBACK, port))
-        # Only now, or `bind` would ignore a reservation. On Linux, both sides must allow reuse.
+        # Set this after `bind`, which would otherwise ignore a reservation. It is needed because
+        # Linux only lets a server reuse the port if both sockets have the option.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.listen()
         with socket.create_connection((LOOPBACK, port)):
@@ -508,7 +535,12 @@ def refuse_taken(path: Path, option: str) -> None:
 
 @contextmanager
 def whole_folder(path: Path, option: str) -> Iterator[Path]:
-    """Yields a temporary folder. It is renamed to `path` if the block ends without an error."""
+    """Create the folder `path` atomically.
+
+    Yields a temporary folder, which is synced to disk and renamed to `path` if the block ends
+    without an error. `option` is the command-line option that error messages tell the user to
+    change.
+    """
     refuse_taken(path, option)
     disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
     try:
@@ -531,13 +563,13 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
 
 
 def watcher_at(run: Path) -> Watcher:
-    """A watcher for the run with this invite or folder."""
+    """Create a `Watcher`, which polls the status of the run with this invite or folder."""
     invite = invite_at(run)
     return Watcher(invite, None if invite.store else store_of(run))  # a store may be down for now
 
 
 def store_of(run: Path) -> Blobs | None:
-    """The store with the run's log, if this machine can read it."""
+    """The store with the log of the run with this invite or folder; None if only its syncer has it."""
     if run.is_dir():
         return RunFolder(run).blobs()
     invite = invite_at(run)

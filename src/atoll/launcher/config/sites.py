@@ -1,7 +1,10 @@
-"""The tables of a run file that say where the run takes place: [launch], [syncer] and [[site]].
+"""Reads the tables of a run file that say where to run: [launch], [syncer] and [[site]].
 
-`atoll up` starts what they describe, and `atoll plan` estimates it. Each ignores the other's keys.
-The tables are split off before the syncer gets the run's settings, so learners never see them.
+`atoll up` starts what these tables describe (`read_sites`), and `atoll plan` predicts the run's
+time and cost (`read_setup`). Each command ignores the keys that only the other needs. The tables
+are split off before the syncer gets the run's settings, so learners never see them.
+
+The docstrings of the tables' fields are also the text of docs/settings.md.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ class LaunchTable:
     """[launch]: what all sites have in common."""
 
     command: str = ""
-    """The command that trains, in the working folder. `{site}` stands for the site's name. The
-    numbers in `{batch:N}` and `{length:N}` are divided among the sites."""
+    """The training command, run in the working folder. `{site}` is replaced by the site's name. The
+    numbers in the placeholders `{batch:N}` and `{length:N}` are divided among the sites."""
     setup: str = ""
     """Bash code that runs before each start, in the copy of your folder, such as `pip install` or
     `module load`. It must be safe to repeat."""
@@ -47,22 +50,22 @@ class LaunchTable:
     at: str = ""
     """A bucket or a shared folder that holds the run, instead of the syncer's disk."""
     max_alone_s: prediction.Amount = 1800.0
-    """A site ends when the syncer has been silent for this long; 0: never."""
+    """A site exits when the syncer hasn't answered for this long; 0: never."""
     wait_for_optimizer: bool = False
-    """Don't stop a command that updates weights without a torch optimizer, because that is only a
-    preparation."""
+    """Don't stop a command that updates weights without a torch optimizer. Set this if those
+    updates only prepare the model, and a torch optimizer trains it later."""
 
 
 @dataclass(frozen=True, slots=True)
 class SiteTable:
-    """[[site]] or [syncer]. Keys that [launch] has too override it."""
+    """A [[site]] or [syncer] table. A key that is also in [launch] overrides the value there."""
 
     name: str = SYNCER
     """Up to 40 letters and digits, with `-` or `_` between them."""
     on: str = ""
-    """The place, such as `"ssh://me@box"`. The syncer's default is the place of a site."""
+    """Where to run, such as `"ssh://me@box"`. By default, the syncer runs where a site does."""
     count: prediction.Count = 1
-    """How many such sites there are. The second is called `NAME-2`."""
+    """How many identical sites to start. The second is called `NAME-2`."""
     nodes: prediction.Count = 1
     """How many machines train together as this one site."""
     gpus: int | str = 0
@@ -71,28 +74,31 @@ class SiteTable:
     command: str = ""
     """Replaces the command in `[launch]`."""
     args: str = ""
-    """Words to add to the command at this site, such as a smaller batch."""
+    """Arguments to append to the command at this site, for example for a smaller batch."""
     setup: str = ""
-    """Replaces the setup in `[launch]`. The syncer's default is that of the site on its machine."""
+    """Replaces the setup in `[launch]`. By default, the syncer uses the setup of the site on its
+    machine."""
     image: str = ""
-    """Replaces the image in `[launch]`, with the same default for the syncer."""
+    """Replaces the image in `[launch]`. By default, the syncer uses the image of the site on its
+    machine."""
     env: dict[str, str] = field(default_factory=dict)
     """Added to the variables in `[launch]`."""
     folder: str = ""
     """With SSH and Slurm: where to keep the site's files, instead of `~/.atoll`."""
     spot: bool = False
-    """Whether the machine may be taken away, with its disk. SkyPilot then rents a spot machine."""
+    """Whether the machine may be preempted and lose its disk. SkyPilot then rents a spot machine.
+    """
     autoscales: bool = False
     """With Kubernetes and Ray: start even if no node has room yet, because the cluster adds
     nodes."""
     price_per_hour: prediction.Amount = 0.0
-    """The hourly price of all its nodes together."""
+    """The hourly price of all of the site's nodes together."""
     options: dict[str, Any] = field(default_factory=dict)
-    """Further options, which are passed to the place's engine."""
+    """Further options for the engine (SSH, Slurm, Kubernetes, ...) that `on` selects."""
     address: str = ""
-    """Only in `[syncer]`: an open `HOST:PORT` at which the sites reach it."""
+    """Only in `[syncer]`: an open `HOST:PORT` at which the sites reach the syncer."""
     disk_gb: Annotated[int, Meta(ge=1)] = 100
-    """Only in `[syncer]`: the size of its volume on Kubernetes."""
+    """Only in `[syncer]`: the size of the syncer's volume on Kubernetes."""
 
     def __post_init__(self) -> None:
         if not is_site_name(self.name):
@@ -113,30 +119,38 @@ class SiteTable:
 
     @property
     def gpu_kind(self) -> str:
-        """Such as "A100"; empty for any kind."""
+        """The requested GPU model, such as "A100"; empty if any model will do."""
         return str(self.gpus).rpartition(":")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class SitesFile:
-    """A run file with its sites. Each site has its own table, with [launch] filled in."""
+    """A parsed run file with its sites. Each site has its own table, with [launch] filled in."""
 
     name: str
+    """The run's name."""
     settings: Mapping[str, Any]
-    """The other tables, for `run_file.parse`."""
+    """The file's remaining tables, which `run_file.parse` turns into the syncer's settings."""
     launch: LaunchTable
     syncer: SiteTable
     sites: tuple[SiteTable, ...]
 
     def run_file(self, M: int = 0, **service: object) -> SyncerSettings:
-        """The run's settings. Unless the file sets it, M is as given, or the number of sites."""
+        """Build the syncer's settings.
+
+        `M` (the expected number of sites) and the [service] values are defaults, which the file
+        overrides. Without `M`, the number of sites in the file is used.
+        """
         protocol = {"M": M or len(self.sites), **self.settings.get("protocol", {})}
         services = {**service, **self.settings.get("service", {})}
         return parse({**self.settings, "protocol": protocol, "service": services})
 
 
 def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
-    """Check a file's tables. `name` is for a run that has none. Raises SettingsError."""
+    """Parse and validate a run file's tables. Raises SettingsError.
+
+    `name` is the run's name, unless the file sets one.
+    """
     left_out = {*TABLES, *_keys(prediction.Setup)}
     settings = {key: value for key, value in plain.items() if key not in left_out}
     tables = plain.get("site", [])
@@ -149,7 +163,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
-    syncer = _table(plain.get(SYNCER, {}), prediction.SyncerPlace, SYNCER, launch)
+    syncer = _site_table(plain.get(SYNCER, {}), prediction.SyncerPlace, SYNCER, launch)
     for key in ("name", "count", "nodes", "command"):
         if key in plain.get(SYNCER, {}):
             raise SettingsError(f"[syncer] {key} is only for sites: remove it")
@@ -164,10 +178,10 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             if key in table:
                 name = table["name"]
                 raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
-        site = _table(table, prediction.PredictedSite, f"site {table['name']}", launch)
+        site = _site_table(table, prediction.PredictedSite, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
-        marks_in(site.command)  # raises for a wrong one
+        marks_in(site.command)  # raises for an invalid placeholder
         for own_name in names_of(site.name, site.count):
             command = site.command.replace("{site}", own_name)
             sites.append(replace(site, name=own_name, command=command, count=1))
@@ -181,7 +195,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
 
 
 def read_sites(path: Path, name: str) -> SitesFile:
-    """Read a run file with its sites. See `sites_in`."""
+    """Read a run file with its sites. `name` is the run's name, unless the file sets one."""
     return read_with(path, lambda plain: sites_in(plain, name))
 
 
@@ -196,7 +210,11 @@ def read_setup(path: Path) -> prediction.Setup:
 
 
 def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
-    """A file's tables without what only `atoll up` reads."""
+    """Convert a run file's tables to the input of `prediction.setup_from`.
+
+    This drops the keys that only `atoll up` reads. A file in which no site has `on` was written for
+    `atoll plan` alone, and is returned unchanged.
+    """
     tables = plain.get("site")
     if not isinstance(tables, list):
         return dict(plain)
@@ -215,7 +233,7 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
     if "params" not in plain or not all("step_s" in site for site in sites):
         raise SettingsError(
             "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the "
-            "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own figures"
+            "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own values"
         )
     run, length = file.settings["run"], {}
     if not {"tokens", "steps"} & plain.keys():
@@ -225,11 +243,21 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def names_of(name: str, count: int) -> list[str]:
-    """Names for several sites of one kind. The first keeps its name when more are added."""
+    """The names of `count` identical sites: `name`, `name-2`, `name-3` and so on.
+
+    The first has no number, so that it keeps its name when `count` is raised.
+    """
     return [name, *(f"{name}-{number}" for number in range(2, count + 1))]
 
 
-def _table(table: Mapping[str, Any], predicted: type, where: str, launch: LaunchTable) -> SiteTable:
+def _site_table(
+    table: Mapping[str, Any], predicted: type, where: str, launch: LaunchTable
+) -> SiteTable:
+    """Parse a [[site]] or [syncer] table, and fill in the values from [launch].
+
+    Keys that only the class `predicted` has are for `atoll plan`, and are ignored. `where` names
+    the table in error messages.
+    """
     ignored = _keys(predicted) - _keys(SiteTable)
     common = {"command": launch.command, "setup": launch.setup, "image": launch.image}
     own = {key: value for key, value in table.items() if key not in ignored}

@@ -22,7 +22,7 @@ def run_file_text(
     standby: str = "",
     recipe: str = "default",
 ) -> str:
-    """The run file, with comments."""
+    """Return the text of a commented run file. Raises SettingsError for invalid values."""
     if tokens and steps:
         raise SettingsError("--tokens and --steps: use only one of them")
     if learners < 1:

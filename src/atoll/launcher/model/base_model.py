@@ -1,12 +1,13 @@
 """Finds a run's frozen tensors in the base model, so that an export can be complete.
 
-A run has only the digests of its frozen tensors. The base model's tensors are read one at a time
-and recognised by those digests, not by name. So it doesn't matter how a library renamed them when
-it loaded them, and a wrong or changed base model is always noticed.
+Frozen tensors are never sent to the syncer: a run only has their digests. The base model's tensors
+are read one at a time and recognised by those digests, not by name. So it doesn't matter if a
+library renamed tensors while loading them, and a wrong or changed base model is always noticed.
 
-The base model's name comes from a learner. It is only ever used as a name on the Hugging Face Hub,
-never as a path, and only safetensors files are read. A tensor is only used if the learner already
-knew its digest, so a lying learner can't get anything private into an export.
+The base model's name comes from a learner, which may not be trustworthy. That name is only ever
+used on the Hugging Face Hub, never as a path, and only safetensors files are read. A tensor is only
+used if the learner already knew its digest, so a lying learner can't get anything private into an
+export.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ def frozen_tensors(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield each frozen tensor with its name in the run. Raises SettingsError if any is missing.
 
-    `recorded` is the learner's name for the base model. `chosen` is the user's, and may be a path.
+    `digests` has the digest of each frozen tensor, by name. `recorded` is the base model's name as
+    a learner reported it. `chosen` is the user's `--base`, which takes precedence and may be a
+    path.
     """
     if QUANTIZED in digests.values():
         raise SettingsError(
@@ -50,7 +53,8 @@ def frozen_tensors(
     missing: dict[str, list[str]] = {}
     for name, wanted in digests.items():
         missing.setdefault(FrozenDigest.read(wanted).sha256, []).append(name)
-    # A learner may have rounded the values when it loaded them. Try what matched last first.
+    # A learner may have cast the values when it loaded them, so try each dtype. The dtype that
+    # matched most recently is tried first.
     dtypes = [torch.float32, torch.bfloat16, torch.float16]
     for stored in _tensors_in(Path(chosen) if chosen and Path(chosen).exists() else _fetch(base)):
         for dtype in dtypes:
@@ -71,7 +75,7 @@ def frozen_tensors(
 
 
 def _fetch(name: str) -> Path:
-    """Download a model's weights into the Hub's cache, unless they are there."""
+    """Download a model's weights into the Hub's cache if needed, and return their folder."""
     try:
         from huggingface_hub import snapshot_download
     except ImportError:

@@ -1,13 +1,14 @@
-"""Exports the model as a folder: the weights, and what its library needs to load them.
+"""Exports the merged model as a folder: the weights, and what its library needs to load them.
 
-The configuration and the tokenizer are those that a learner sent. Without them, the folder contains
-only the weights, and its README says how to load them.
+`atoll export` and `atoll down` call this. The configuration and the tokenizer are the files that a
+learner sent. Without them, the folder contains only the weights, and its README says how to load
+them.
 
 An export either loads as the trained model, or doesn't load at all. Frozen tensors are copied from
-the base model, and an adapter stays an adapter. Weights that are incomplete get a name that no
-library looks for. If the export fails, no folder is left behind.
+the base model, and an adapter (such as a LoRA) is exported as an adapter. Incomplete weights get a
+file name that no library loads automatically. If the export fails, no folder is left behind.
 
-Tensors are asked for one at a time, and at most one shard of them is in memory.
+Tensors are read one at a time, and at most one shard (one file of weights) is in memory.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from atoll.launcher.model.base_model import frozen_tensors
 from atoll.launcher.model.parameters import LazyTensors, MovedOnError, Parameters, parameters_at
 
 SHARD_BYTES = 2 * 10**9
-"""The most that one file of weights holds, unless a single tensor is larger."""
+"""The maximum size of one file of weights, unless a single tensor is larger."""
 WHOLE, ADAPTER, PARTIAL = "model", "adapter_model", "trained_only"
 DIFFUSERS_WHOLE, DIFFUSERS_LORA = "diffusion_pytorch_model", "pytorch_lora_weights"
-"""The names of the weights, without `.safetensors`."""
+"""The *stems* of the weight files: their names without `.safetensors`."""
 NUM_RESTARTS = 2
-"""How often an export starts again because the run has moved on."""
+"""How often an export restarts because the run has deleted the version that was being read."""
 Named = Iterable[tuple[str, Tensor]]
 
 log = logging.getLogger("atoll.export")
@@ -48,12 +49,12 @@ log = logging.getLogger("atoll.export")
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """What was written."""
+    """Describes an exported folder, for the message to the user."""
 
     loader: str
-    """The call that loads the folder; empty if there is none."""
+    """The name of the function that loads the folder; empty if no library function does."""
     is_partial: bool = False
-    """Whether frozen tensors are missing, although it isn't an adapter."""
+    """Whether frozen tensors are missing. This is False for an adapter, which never has them."""
 
 
 def export_run(
@@ -73,11 +74,12 @@ def export_run(
 def write_model(
     out: Path, parameters: Parameters, base: str = "", partial: bool = False
 ) -> Exported:
-    """Write the folder. `base` is the user's name or path for the base model, if any.
+    """Write the model to the new folder `out`.
 
-    With `partial`, frozen tensors are left out.
+    `base` is the user's name or path for the base model, if any. With `partial`, frozen tensors are
+    left out.
     """
-    torch.set_num_threads(1)  # beside training, its threads would mostly wait for each other
+    torch.set_num_threads(1)  # while training runs, more threads would mostly wait for each other
     with whole_folder(out, "--out") as folder:
         exported = _write_files(folder, parameters, base, partial)
         is_whole = not exported.is_partial and not parameters.files.is_adapter
@@ -95,8 +97,10 @@ def write_model(
 def write_verified(
     out: Path, parameters: Parameters, base: str = "", partial: bool = False
 ) -> None:
-    """Like `write_model`, then read the files back. Raises SettingsError unless they hold every
-    tensor of the run, exactly as it was when its download was checked.
+    """Call `write_model`, then read the files back to verify them.
+
+    Raises SettingsError unless the files hold every tensor of the run, exactly as it was
+    downloaded.
     """
     expected = Counter[bytes]()
 
@@ -187,7 +191,7 @@ def _lora_metadata(files: ModelFiles, lora: Mapping[str, Tensor]) -> dict[str, s
 
 
 def _how_to_load(files: ModelFiles, stem: str) -> tuple[str, str, str]:
-    """For the README: a remark, the code that loads the folder, and the call that it makes."""
+    """Return the README's remark, its code template, and the name of the loading function."""
     has_library = "config.json" in files.texts or files.is_adapter
     if stem == PARTIAL and has_library and not files.diffusers_class:
         return REMARK_PARTIAL, LOAD_BASE + LOAD_TENSORS, ""
@@ -212,7 +216,7 @@ def _how_to_load(files: ModelFiles, stem: str) -> tuple[str, str, str]:
 
 
 def _load_processor(files: ModelFiles) -> str:
-    """The README's line that loads the tokenizer, or the processor."""
+    """The README's line that loads the tokenizer, or the image or audio processor."""
     found = [loads for name, loads in PROCESSORS.items() if name in files.texts]
     line = f"{found[0]}.from_pretrained(folder)" if found else NO_TOKENIZER
     if "feature_extractor_type" in files.texts.get("preprocessor_config.json", ""):  # for audio
@@ -221,7 +225,7 @@ def _load_processor(files: ModelFiles) -> str:
 
 
 def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
-    """Write one file, or several and an index, with the names that transformers uses."""
+    """Write the weights as one file, or as several with an index, named as in transformers."""
     shard: dict[str, Tensor] = {}
     numbers: dict[str, int] = {}
     number, shard_bytes, total_bytes = 1, 0, 0
@@ -239,7 +243,7 @@ def _write_shards(folder: Path, stem: str, tensors: Named) -> None:
         return
     _write_weights(folder / f"{number}.part", shard)
     files = {n: f"{stem}-{n:05}-of-{number:05}.safetensors" for n in range(1, number + 1)}
-    for part, file in files.items():  # only now is their number known
+    for part, file in files.items():  # the names include the number of shards, known only now
         (folder / f"{part}.part").rename(folder / file)
     weight_map = {name: files[part] for name, part in numbers.items()}
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
@@ -330,4 +334,5 @@ assert files, "no weights in " + folder
 for file in files:
     unknown = model.load_state_dict(load_file(file), strict=False).unexpected_keys
     assert not unknown, "this model has no tensor " + unknown[0]"""
-"""Frozen and tied tensors are missing, so it can't be strict. But it must not skip any weights."""
+"""Loading can't be strict, because frozen and tied tensors are missing. The assertion makes sure
+that no exported tensor is skipped."""

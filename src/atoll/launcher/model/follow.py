@@ -1,8 +1,9 @@
-"""`follow`: repeatedly loads the merged model during a run, for example to evaluate it.
+"""`atoll.follow`: repeatedly loads the merged model during a run, for example to evaluate it.
 
-It connects as an observer. The syncer exits a few seconds after its learners do, possibly while the
-caller is in the middle of a long evaluation. During each evaluation, a thread therefore watches for
-the end of the run and downloads the final version before the syncer exits.
+The caller connects as an observer, and doesn't train. The syncer exits a few seconds after its
+learners do, possibly while the caller is in the middle of a long evaluation. During each
+evaluation, a thread therefore watches for the end of the run and downloads the final version before
+the syncer exits.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ log = logging.getLogger("atoll.follow")
 
 
 class FollowedRun:
-    """What `follow` returns. Each iteration loads a new version into the model, and yields the
-    number of tokens that the run has trained on so far.
+    """The iterable that `follow` returns.
+
+    Each iteration loads a new version into the model, and yields the number of tokens that the run
+    has trained on so far.
     """
 
     def __init__(self, model: nn.Module, invite: Invite):
@@ -42,7 +45,7 @@ class FollowedRun:
         self._watcher = Watcher(invite)
         self._tokens = 0
         self._newest = 0
-        """The sum of the fragments' versions, according to the status."""
+        """The sum of the fragments' versions in the syncer's latest status."""
         self._wants_stop = False
         self._has_final = False
         self._follower: Follower | None = None
@@ -99,7 +102,7 @@ class FollowedRun:
             self._follower = None
 
     def report(self, loss: float) -> None:
-        """Show a held-out loss on the run's page."""
+        """Show a held-out loss on the run's dashboard."""
         tell_evaluation(self._watcher.invite, loss)
 
     def stop(self) -> None:
@@ -122,7 +125,11 @@ class FollowedRun:
                 self._has_final = has_ended and sum(held) >= self._newest
 
     def _phase(self) -> str:
-        """The run's phase; the last known one if the syncer doesn't answer."""
+        """Poll the syncer, and return the run's phase (the last known phase if there is no answer).
+
+        This also updates the token count and the newest version, and sends a pending request to
+        stop.
+        """
         poll, invite = self._watcher.poll(), self._watcher.invite
         who = "the store" if poll.is_store_at_fault else "the syncer"
         if poll.silent_s > LONGEST_SILENCE_S:

@@ -1,10 +1,12 @@
-"""Gets a run's merged model: from its syncer, or from its log if no syncer is running.
+"""Reads a run's merged model: from its syncer, or from its log if no syncer is running.
 
-This never changes the run. A tensor is only read when it is asked for, tile by tile, so a model
-needn't fit into memory. Every file is checked against its digest.
+`parameters_at` picks the source and returns `Parameters`, which `export.py` writes to a folder.
+Reading never changes the run. Tensors are read lazily, in *tiles* (the pieces in which fragments
+are stored and sent), so the model needn't fit into memory. Every file is checked against its
+digest.
 
-The run's model is in fp32. Tensors are rounded to their dtype at the site that described the model,
-unless `fp32` is asked for.
+The run keeps its model in fp32. Unless `fp32` is set, each tensor is cast to the dtype that it has
+at the site that described the model.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ class MovedOnError(NotPublishedError):
 
 
 class LazyTensors(Mapping[str, Tensor]):
-    """Calls `read` whenever a tensor is asked for, and keeps none."""
+    """A mapping that calls `read` on every access to a tensor, and caches nothing."""
 
     def __init__(self, names: Collection[str], read: Callable[[str], Tensor]) -> None:
         self._names, self._read = names, read
@@ -83,24 +85,27 @@ class LazyTensors(Mapping[str, Tensor]):
 
 @dataclass(frozen=True, slots=True)
 class Parameters:
-    """All merged tensors by canonical name, and the version of each fragment."""
+    """A run's merged model, with what is known about its origin."""
 
     run: str
+    """The run's name."""
     layout: Layout
     tensors: Mapping[str, Tensor]
-    """An export asks for each once, in the layout's order, and keeps few of them."""
+    """The merged tensors by canonical name. They may be read lazily, so access each only once, in
+    the layout's order."""
     versions: tuple[int, ...]
+    """The version of each fragment."""
     source: Source
     files: ModelFiles
     """The model's configuration and tokenizer, if a learner has sent them."""
     share_done: float = 1.0
-    """How far the run had come, if that is known. See `RunSettings.done_before`."""
+    """The run's progress from 0 to 1, if that is known. See `RunSettings.done_before`."""
     merges_as_new: bool = False
     """Whether the run is known to have begun with random weights."""
     training: str = ""
-    """See `RunSettings.training_before`."""
+    """The kind of training that produced the model. See `RunSettings.training_before`."""
     training_in_model: str = UNKNOWN_SHARE
-    """For people: how much of the run's training these tensors have."""
+    """A phrase for messages that says how much of the run's training these tensors contain."""
 
 
 def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) -> Parameters:
@@ -113,8 +118,8 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     blobs = store_of(run) if phase in (None, FINISHING, ENDED) else None
     if blobs is not None:
-        said = training_in_model(status or load_history(blobs).status)
-        return replace(from_store(invite, run, blobs, fp32), training_in_model=said)
+        share = training_in_model(status or load_history(blobs).status)
+        return replace(from_store(invite, run, blobs, fp32), training_in_model=share)
     if phase in ("starting", INITIAL):  # otherwise `from_syncer` would wait silently
         why = status.get("waiting") or "a site has to join first"
         raise NotPublishedError(f"run {invite.run!r} has no model yet: {why}. Try again later")
@@ -211,10 +216,12 @@ def _settings(folder: RunFolder) -> SyncerSettings:
 
 
 class _TensorReader:
-    """Puts tensors together from the run's tiles. Raises NotPublishedError.
+    """Assembles tensors from the run's tiles. Raises NotPublishedError.
 
-    Without `chains` it reads the newest versions. A large model may take so long that the run
-    deletes their files. That is a MovedOnError: tensors of two versions must never be mixed.
+    A *chain* lists the files of one version of a fragment: a full copy and the increments after it.
+    Without `chains`, the newest versions are read. Reading a large model may take so long that the
+    run deletes their files. That raises MovedOnError, because tensors of two versions must never be
+    mixed.
     """
 
     def __init__(
@@ -237,17 +244,19 @@ class _TensorReader:
         self._spans: dict[str, dict[int, dict[int, list[TileSpan]]]] = {
             name: {} for name in self._specs
         }
-        """For each tensor, by fragment and tile. A tile may have several pieces of one tensor."""
+        """Where each tensor's values are: by tensor name, fragment number and tile number. A tile
+        may have several spans of one tensor."""
         for fragment, tiles in enumerate(layout.tiles):
             for tile in tiles:
                 for span in tile.spans:
                     by_tile = self._spans[span.piece.name].setdefault(fragment, {})
                     by_tile.setdefault(tile.number, []).append(span)
-        self._shared: dict[int, tuple[Tile, Tensor]] = {}
-        """For each fragment, the last tile with several tensors. The next may be in it too."""
+        self._cached_tiles: dict[int, tuple[Tile, Tensor]] = {}
+        """For each fragment, the last tile read that holds several spans, with its values. The next
+        tensor may be in the same tile."""
 
     def parameters(self, source: Source) -> Parameters:
-        """All tensors, with what is known about them."""
+        """Return the model as `Parameters` whose tensors are read on demand."""
         versions = tuple(chain.version for _, chain in sorted(self._chains.items()))
         tensors = LazyTensors(self._specs, self.tensor)
         return Parameters(self._run, self._follower.layout, tensors, versions, source, self._files)
@@ -268,15 +277,17 @@ class _TensorReader:
         return flat.view(spec.shape)
 
     def _read(self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor) -> None:
+        """Copy a tensor's `spans` in one fragment into `flat`."""
+
         def take(tile: Tile, values: Tensor) -> None:
             for span in spans[tile.number]:
                 flat[span.in_tensor] = values[span.in_tile]
             if len(tile.spans) > 1:
-                self._shared[fragment] = (tile, values)
+                self._cached_tiles[fragment] = (tile, values)
 
-        shared = self._shared.get(fragment)
-        if shared is not None and [shared[0].number] == [*spans]:
-            return take(*shared)
+        cached = self._cached_tiles.get(fragment)
+        if cached is not None and [cached[0].number] == [*spans]:
+            return take(*cached)
         chain = self._chains[fragment]
         try:
             return self._follower.tiles(

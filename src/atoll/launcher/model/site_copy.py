@@ -1,8 +1,9 @@
-"""Reads the model from the copy that a site keeps on its disk
-(`learner/distributed/saved_shard.py`).
+"""Reads the merged model from the copy that a site keeps on its disk.
 
-Each process of the site has a folder, with its shard of every fragment. Dividing the model among
-the processes again tells which values are where. Every file is checked before any tensor is read.
+This recovers a model when the syncer's log isn't available. The copy is written by
+`learner/distributed/saved_shard.py`: each process of the site has a folder with its shard of every
+fragment. To find out which values are in which file, we recompute how the model was divided among
+the processes. Every file is verified before any tensor is read.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ from atoll.learner.distributed.saved_shard import (
 from atoll.tensors import Layout, TensorSpec
 
 
-class _Stretch(NamedTuple):
-    """Some of a tensor's values. `placed.at` counts from `start` in the file."""
+class _StoredSlice(NamedTuple):
+    """Where a slice of a tensor is stored: at offset `start + placed.at` of the values in `file`.
+
+    `box` is the region of the tensor that the process held.
+    """
 
     file: Path
     start: int
@@ -41,13 +45,16 @@ class _Stretch(NamedTuple):
 
 
 def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = False) -> Parameters:
-    """Put the model together from the folders of a site's processes. Raises NotPublishedError."""
+    """Assemble the model from the folders of a site's processes. Raises NotPublishedError.
+
+    With `run_id`, folders of other runs are ignored.
+    """
     try:
         shards = _newest_shards(folders, run_id)
         first = shards[0][1]
         layout = Layout.from_dict(first.layout)
         division = Division(layout, [description.boxes for _, description in shards])
-        versions, stretches = _checked([folder for folder, _ in shards], division, first.run_id)
+        versions, slices = _check_shards([folder for folder, _ in shards], division, first.run_id)
         files = model_files_in(msgspec.json.encode(first.files))
         fragments = range(layout.num_fragments)
         done = max(share_done_in(fragment_file(shards[0][0], fragment)) for fragment in fragments)
@@ -57,7 +64,9 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
     dtypes = {} if fp32 else files.dtypes
 
     def read(name: str) -> Tensor:
-        return _tensor(specs[name], stretches[name]).to(getattr(torch, dtypes.get(name, "float32")))
+        return _read_tensor(specs[name], slices[name]).to(
+            getattr(torch, dtypes.get(name, "float32"))
+        )
 
     tensors = LazyTensors(specs, read)
     return Parameters(first.run, layout, tensors, versions, "site's copy", files, done)
@@ -66,7 +75,11 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
 def _newest_shards(
     folders: Sequence[Path], run_id: str | None
 ) -> list[tuple[Path, ShardDescription]]:
-    """Each process's folder, by rank. The site may have had more or fewer processes earlier."""
+    """The newest folder of each process and its description, in order of rank.
+
+    There may be leftover folders, because the site may have had a different number of processes
+    earlier.
+    """
     described = [folder for folder in folders if (folder / DESCRIPTION).exists()]
     described.sort(key=lambda folder: (folder / DESCRIPTION).stat().st_mtime)
     by_rank = {}
@@ -83,12 +96,12 @@ def _newest_shards(
     return [by_rank[rank] for rank in range(num_processes)]
 
 
-def _checked(
+def _check_shards(
     folders: Sequence[Path], division: Division, run_id: str
-) -> tuple[tuple[int, ...], dict[str, list[_Stretch]]]:
-    """Check all files. Returns each fragment's version, and where each tensor's values are."""
+) -> tuple[tuple[int, ...], dict[str, list[_StoredSlice]]]:
+    """Verify all files. Returns each fragment's version, and where each tensor is stored."""
     versions: dict[int, tuple[int, str]] = {}
-    stretches: dict[str, list[_Stretch]] = {spec.name: [] for spec in division.layout.tensors}
+    slices: dict[str, list[_StoredSlice]] = {spec.name: [] for spec in division.layout.tensors}
     for rank, folder in enumerate(folders):
         about = about_shard(run_id, division, rank)
         for fragment, portions in enumerate(division.portions(rank)):
@@ -103,17 +116,17 @@ def _checked(
             for portion in portions:
                 for placed in portion.placed:
                     name = placed.slice.name
-                    stretches[name].append(
-                        _Stretch(file, start, placed, division.boxes[rank][name])
+                    slices[name].append(
+                        _StoredSlice(file, start, placed, division.boxes[rank][name])
                     )
                 start += portion.size
-    return tuple(version for version, _ in versions.values()), stretches
+    return tuple(version for version, _ in versions.values()), slices
 
 
-def _tensor(spec: TensorSpec, stretches: list[_Stretch]) -> Tensor:
+def _read_tensor(spec: TensorSpec, slices: list[_StoredSlice]) -> Tensor:
     """Read a tensor's values from the files that hold them."""
     flat = torch.empty(spec.numel, dtype=torch.float32, device="cpu")
-    for path, start, placed, box in stretches:
+    for path, start, placed, box in slices:
         with safe_open(path, "pt") as file:
             at = start + placed.at
             values = file.get_slice("values")[at : at + placed.numel]

@@ -1,4 +1,9 @@
-"""The ways in which a script joins a run (`Task.loop`): its plan, and the rows of each step."""
+"""Simulates the kinds of training script that can join a run, one class per `Task.loop` value.
+
+The kind of script determines how the sites divide the work. A `Script` tells `RunTensors`
+(`tensors.py`) two things: the plan with which a site joins (its job and assignment), and the
+samples that each step trains on. One instance serves all sites, and `name` is always a site's name.
+"""
 
 from __future__ import annotations
 
@@ -18,37 +23,44 @@ from atoll.simulator.training.task import Loop, Task
 from atoll.syncer.settings import SyncerSettings
 
 SAME = "same"
-"""The digest of data that all sites have."""
+"""The dataset digest that sites report if they all have the same data."""
 
 
 class Script:
-    """An endless loop. It tells the run nothing, and its schedule follows the run."""
+    """An endless loop, and the base class of the other scripts.
+
+    It describes no job, and its learning rate schedule follows the progress of the run.
+    """
 
     own_steps = 0
-    """Its length, if it ends by itself. Then its schedule follows its own steps."""
+    """The number of steps after which the loop ends by itself; 0 if the run ends it. If this is
+    set, the learning rate schedule follows the loop's own steps."""
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         self.task, self.num_sites = task, settings.protocol.M
 
     def plan(self, name: str, site: SimulatedSite) -> Plan | None:
+        """The plan with which the site joins, or None if the script doesn't describe its job."""
         return None
 
     def batch_size(self, site: SimulatedSite) -> int:
-        """The rows in a site's first step."""
+        """The number of samples in a site's first step."""
         return site.batch_size or self.task.batch_size
 
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
-        """A new process begins the loop."""
+        """Called when a site's process starts. `heard` returns its latest state of the run."""
 
-    def rows(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
-        return loop.next_rows(self.batch_size(site))
+    def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
+        """The dataset indices for the site's next step."""
+        return loop.next_samples(self.batch_size(site))
 
     def received(self, name: str) -> Received:
+        """What the site reports to the syncer about the batches that it has trained on."""
         return Received()
 
 
 class TrainerScript(Script):
-    """Divides its accumulation among the sites."""
+    """A trainer with an adapter, which divides its gradient accumulation among the sites."""
 
     @property
     def _division(self) -> int:
@@ -65,23 +77,27 @@ class TrainerScript(Script):
 
 
 class SlicedScript(Script):
-    """Goes through the whole loop, on its slice of the batches that all sites draw."""
+    """A plain loop that runs to its own end. All sites draw the same sequence of batches, and each
+    site trains on its own slice of every batch.
+    """
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         super().__init__(task, settings)
-        self._least = max(LEAST_ROWS, settings.job.least_rows)
-        self.own_steps, num_rows = task.steps, len(task.data)
-        num_epochs = 1 + task.steps * task.batch_size // num_rows
-        order = torch.cat([torch.randperm(num_rows) for _ in range(num_epochs)])
+        self._min_samples = max(LEAST_ROWS, settings.job.least_rows)
+        self.own_steps, num_samples = task.steps, len(task.data)
+        num_epochs = 1 + task.steps * task.batch_size // num_samples
+        order = torch.cat([torch.randperm(num_samples) for _ in range(num_epochs)])
         self._batches = [batch.tolist() for batch in torch.split(order, task.batch_size)]
         self._readers: dict[str, tuple[Slicer, Iterator[Any]]] = {}
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
         data = Data(self.task.batch_size, order="indexed", digest=SAME)
-        return Plan.of(Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._least))
+        return Plan.of(
+            Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._min_samples)
+        )
 
     def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
-        """See `Order`. All epochs are in one pass."""
+        """Implements `Order`: batches `first` to `stop`. One list holds the batches of all epochs."""
         return iter(self._batches[first : int(min(stop, len(self._batches)))])
 
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
@@ -89,30 +105,32 @@ class SlicedScript(Script):
         hand = Hand(self, self, len(self._batches), self.task.batch_size, start=0)
         self._readers[name] = slicer, slicer.epoch(hand, 0)
 
-    def rows(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
+    def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         slicer, batches = self._readers[name]
-        rows = torch.tensor(next(batches))
+        samples = torch.tensor(next(batches))
         slicer.stepped()
-        return rows
+        return samples
 
     def received(self, name: str) -> Received:
         return Received(sliced=self._readers[name][0].progress)
 
 
-class MarkedScript(Script):
-    """Runs a loop whose command has a mark on its batch or on its length."""
+class PlaceholderScript(Script):
+    """A plain loop whose command has a placeholder, `{batch:N}` or `{length:N}`, so that its batch
+    size or its number of steps is divided among the sites.
+    """
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         super().__init__(task, settings)
         command = f"{{batch:{task.batch_size}}} {task.steps}"
         if task.loop == "marked length":
             command = f"{task.batch_size} {{length:{task.steps}}}"
-        command, self._marks = divided(command, self.num_sites)
+        command, self._placeholders = divided(command, self.num_sites)
         self._batch_size, self.own_steps = map(int, command.split())
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
         job = Job(Data(self._batch_size, digest=SAME), steps=self.own_steps, ends_itself=True)
-        return Plan(job, assign(job, RunRules(self.num_sites, marks=self._marks)))
+        return Plan(job, assign(job, RunRules(self.num_sites, marks=self._placeholders)))
 
     def batch_size(self, site: SimulatedSite) -> int:
         return self._batch_size
@@ -122,6 +140,6 @@ SCRIPTS = {
     "endless": Script,
     "trainer": TrainerScript,
     "sliced": SlicedScript,
-    "marked batch": MarkedScript,
-    "marked length": MarkedScript,
+    "marked batch": PlaceholderScript,
+    "marked length": PlaceholderScript,
 }

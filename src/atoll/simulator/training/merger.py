@@ -1,8 +1,14 @@
-"""A syncer's merges without a syncer: the mergers' arithmetic and the rules of trust, on whole
-fragments in memory. A merge returns a new state, and leaves the old one as it is.
+"""Merges pseudo-gradients for `atoll.simulate`, in memory and without a syncer process.
 
-`OwnMerger` puts a caller's merge function or outer optimizer in place of Atoll's. The weights, the
-rules of trust and the codecs stay.
+`FragmentMerger` uses the same arithmetic (`tensors/merge.py`) and the same trust checks on the
+pseudo-gradients (`tensors/trust.py`) as a real run. Like a real merger, it works on *tiles*, which
+are pieces of a fragment. A merge returns a new state and doesn't modify the old state.
+
+`OwnMerger` replaces Atoll's merge rule or outer optimizer with the caller's. The sites' weights,
+the trust checks and the codecs still apply.
+
+Here a pseudo-gradient is the site's values minus the shared model's. The caller's functions use the
+opposite sign, like a gradient, so `OwnMerger` negates what goes in and out.
 """
 
 from __future__ import annotations
@@ -41,9 +47,11 @@ from atoll.tensors.tiles import Tile, tiles_of
 from atoll.tensors.trust import Claim, Sums, Verdict, WorkHistory, judge
 
 MergeFunction = Callable[[Tensor, Tensor, str], Tensor]
-"""Gets the sites' pseudo-gradients for a tensor, stacked; their weights; and the tensor's name."""
+"""Takes a tensor's stacked pseudo-gradients, their weights and its name. Returns the merged one."""
 OuterFunction = Callable[[list[nn.Parameter]], Optimizer]
-AS_IT_IS = OuterSettings(lr=1.0, momentum=0.0)
+"""Creates the outer optimizer for a fragment's parameters."""
+PLAIN_STEP = OuterSettings(lr=1.0, momentum=0.0)
+"""Outer settings that apply a change to the model unmodified."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +77,13 @@ class EncodedPseudoGradient:
 
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """A published version, each tile's outer momentum, and the tiles of the last step."""
+    """A fragment's published version, and the merge state that belongs to it."""
 
     published: Published
     momentum: tuple[Tensor, ...]
+    """The outer momentum of each tile."""
     last_step: tuple[Measured, ...] = ()
+    """For each tile, the change that produced this version. Empty for version 0."""
 
     @property
     def version(self) -> int:
@@ -82,7 +92,7 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class MergeResult:
-    """The next state, and what `trust.Verdict` says about the pseudo-gradients."""
+    """The fragment's next state, and the results of the trust checks (see `trust.Verdict`)."""
 
     state: FragmentState
     outliers: tuple[str, ...] = ()
@@ -91,13 +101,14 @@ class MergeResult:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """An outer step for a fragment. Each of the `pseudo_gradients` has all of its tiles."""
+    """The inputs of a fragment's outer step. Each pseudo-gradient has all of the fragment's tiles."""
 
     outer: OuterSettings
     rule: Rule
     pseudo_gradients: Sequence[TiledPseudoGradient]
 
     def merged_tiles(self, group: Sequence[Tile]) -> MergedTiles:
+        """Merge one group of tiles by the step's rule."""
         pseudo_gradients = [
             replace(each, tiles=[each.tiles[tile.number] for tile in group])
             for each in self.pseudo_gradients
@@ -106,7 +117,7 @@ class Step:
 
 
 class FragmentMerger:
-    """Merges one fragment."""
+    """Merges fragment `number` of a model. All fragments of a run share one `history`."""
 
     def __init__(
         self,
@@ -120,19 +131,19 @@ class FragmentMerger:
         self._coding: Coding = USUAL
 
     def initial(self, theta: Tensor) -> FragmentState:
-        """Version 0, from flat fp32 values."""
+        """Create the state of version 0 from flat fp32 values."""
         digests = [tile_digest(TileFile.exact(packed(tile, theta)).body) for tile in self.tiles]
         momentum = tuple(torch.zeros(tile.size, dtype=torch.bfloat16) for tile in self.tiles)
         return FragmentState(Published(0, version_digest("", digests), theta.clone()), momentum)
 
     def follow(self, order: Merge) -> None:
-        """Take the next merge's bits from the core."""
+        """Encode the next merge's result in the coding that the syncer's core has ordered."""
         self._coding = order.coding
 
     def merge(
         self, state: FragmentState, pseudo_gradients: Sequence[EncodedPseudoGradient]
     ) -> MergeResult:
-        """The next version. Raises MergeError if it isn't finite."""
+        """Compute the next version. Raises MergeError if there are infinite or NaN values."""
         ordered = sorted(pseudo_gradients, key=lambda each: each.name)
         numel, outer = self.fragment.numel, self.settings.outer.at(state.version + 1)
         sent = [self._tiled(decode(part.codec, part.payload, numel)) for part in ordered]
@@ -144,7 +155,7 @@ class FragmentMerger:
     def _sums(
         self, state: FragmentState, sent: Sequence[Sequence[Measured]], outer: OuterSettings
     ) -> Sums:
-        """What the rules of trust need to know. They don't judge buffers."""
+        """Compute the norms, inner products and peaks for the trust checks, which skip buffers."""
         judged = [tile.number for tile in self.tiles if not tile.is_buffer]
         agreement = torch.zeros(len(sent), len(sent), dtype=torch.float64)
         for tile in judged:
@@ -158,6 +169,7 @@ class FragmentMerger:
         )
 
     def _tiled(self, flat: Tensor) -> list[Measured]:
+        """Split a fragment's flat values into fp32 tiles."""
         try:
             files = [TileFile.of("fp32", packed(tile, flat)) for tile in self.tiles]
         except ValueError as error:
@@ -171,7 +183,8 @@ class FragmentMerger:
         verdict: Verdict,
         guests: Sequence[bool],
     ) -> FragmentState:
-        plan = self._plan_step(
+        """Apply the outer step, with the weights that the trust checks gave the pseudo-gradients."""
+        outer_step = self._make_step(
             state, list(map(TiledPseudoGradient, sent, verdict.parameters, guests))
         )
         codec = codec_of(self._coding, self.settings.downlink_codec)
@@ -184,28 +197,33 @@ class FragmentMerger:
                 step.append(Measured(merged_buffers(packed(tiles[0], values), terms), ()))
                 unpack_(tiles[0], step[-1].file.values(), values)
                 continue
-            merged = plan.merged_tiles(tiles)
+            merged = outer_step.merged_tiles(tiles)
             for index, tile in enumerate(tiles):
-                step.append(merged.step_(index, momentum[tile.number], plan.outer, codec))
+                step.append(merged.step_(index, momentum[tile.number], outer_step.outer, codec))
                 unpack_(tile, packed(tile, values) + step[-1].file.values(), values)
         digests = [tile_digest(increment.file.body) for increment in step]
         digest = version_digest(state.published.digest, digests)
         return FragmentState(Published(state.version + 1, digest, values), momentum, tuple(step))
 
-    def _plan_step(
+    def _make_step(
         self, state: FragmentState, pseudo_gradients: Sequence[TiledPseudoGradient]
     ) -> Step:
         return Step(self.settings.outer.at(state.version + 1), self.settings.rule, pseudo_gradients)
 
     def _groups(self) -> list[list[Tile]]:
+        """The fragment's tiles, in the groups that have to be merged together."""
         return [list(tiles) for _, tiles in groupby(self.tiles, lambda tile: tile.group)]
 
 
 class OwnMerger(FragmentMerger):
-    """Call `use` before the first merge. Its outer optimizer has state, so merges can't branch."""
+    """A merger with the caller's merge function or outer optimizer. Call `use` before `initial`.
+
+    The caller's optimizer has state, so each merge has to continue from the previous merge's
+    result.
+    """
 
     def use(self, layout: Layout, merge: MergeFunction | None, outer: OuterFunction | None) -> None:
-        """None stands for Atoll's own."""
+        """Set the merge function and the outer optimizer. None keeps Atoll's default."""
         self._merge, self._make_outer = merge, outer
         self._shapes = {spec.name: spec.shape for spec in layout.tensors}
         self._pieces = [piece for piece in self.fragment.pieces if not piece.is_buffer]
@@ -213,26 +231,34 @@ class OwnMerger(FragmentMerger):
 
     def initial(self, theta: Tensor) -> FragmentState:
         self._exact = theta.clone()
-        """The outer optimizer's values. The published ones only lack the momentum."""
+        """The values that the caller's outer optimizer updates. The published values follow them,
+        but go through the downlink codec."""
         self._parameters = [nn.Parameter(self._view(self._exact, piece)) for piece in self._pieces]
         if self._make_outer is not None and self._parameters:
             self._outer = self._make_outer(self._parameters)
         return super().initial(theta)
 
-    def _plan_step(
+    def _make_step(
         self, state: FragmentState, pseudo_gradients: Sequence[TiledPseudoGradient]
     ) -> Step:
-        step = super()._plan_step(state, pseudo_gradients)
-        change = self._by_rule(step) if self._merge is None else self._by_function(pseudo_gradients)
+        step = super()._make_step(state, pseudo_gradients)
+        change = (
+            self._change_by_rule(step)
+            if self._merge is None
+            else self._change_by_function(pseudo_gradients)
+        )
         if self._outer is None:
             return Step(step.outer, "mean", [TiledPseudoGradient(self._tiled(change), 1.0)])
         for parameter, piece in zip(self._parameters, self._pieces, strict=True):
             parameter.grad = -self._view(change, piece)
         before = self._exact.clone()
         self._outer.step()
-        return Step(AS_IT_IS, "mean", [TiledPseudoGradient(self._tiled(self._exact - before), 1.0)])
+        return Step(
+            PLAIN_STEP, "mean", [TiledPseudoGradient(self._tiled(self._exact - before), 1.0)]
+        )
 
-    def _by_rule(self, step: Step) -> Tensor:
+    def _change_by_rule(self, step: Step) -> Tensor:
+        """Merge by Atoll's rule, without an outer optimizer. Returns the flat merged change."""
         change = torch.zeros(self.fragment.numel)
         for tiles in self._groups():
             if not tiles[0].is_buffer:
@@ -240,11 +266,14 @@ class OwnMerger(FragmentMerger):
                 for index, tile in enumerate(tiles):
                     momentum = torch.zeros(tile.size, dtype=torch.bfloat16)
                     unpack_(
-                        tile, merged.step_(index, momentum, AS_IT_IS, "fp32").file.values(), change
+                        tile,
+                        merged.step_(index, momentum, PLAIN_STEP, "fp32").file.values(),
+                        change,
                     )
         return change
 
-    def _by_function(self, pseudo_gradients: Sequence[TiledPseudoGradient]) -> Tensor:
+    def _change_by_function(self, pseudo_gradients: Sequence[TiledPseudoGradient]) -> Tensor:
+        """Merge each tensor with the caller's function. Returns the flat merged change."""
         assert self._merge is not None
         pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
         change = torch.zeros(self.fragment.numel)
@@ -266,11 +295,12 @@ class OwnMerger(FragmentMerger):
         return change
 
     def _name_of(self, piece: Piece) -> str:
-        """No two pieces have the same, so a merge function can keep its state by name."""
+        """A unique name for a tensor or a range of its rows, so a merge function can keep state."""
         if piece.numel == prod(self._shapes[piece.name]):
             return piece.name
         return f"{piece.name}[{piece.row_start}:{piece.row_stop}]"
 
     def _view(self, flat: Tensor, piece: Piece) -> Tensor:
+        """The piece's values in `flat`, shaped like its tensor."""
         shape = self._shapes[piece.name]
         return flat[piece.offset : piece.stop].view((-1, *shape[1:]) if shape else ())

@@ -1,4 +1,8 @@
-"""`atoll.simulate`: builds the simulated world for a task, runs it, and scores its model."""
+"""`atoll.simulate`: trains a task at several simulated sites, and scores the merged model.
+
+`simulate` checks its arguments, builds a `World` whose payload is real tensors (`tensors.py`),
+schedules the failures, and runs the clock until the run ends, diverges or gets stuck.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +36,10 @@ from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 MERGE_S = 0.2
 MISCOUNT = 50
-"""How many times its rows a miscounting site claims."""
+"""The factor by which a miscounting site overstates its number of samples."""
 STUCK_S = 3 * 3600.0
-"""Longer than any deadline of the cores. A run without sites has none, and would wait for good."""
+"""A simulation gives up after about this long without a merge. This is longer than any deadline of
+the cores. A run whose sites are all gone has no deadline, and would wait forever."""
 TABLES: Mapping[str, Any] = {
     "run": RunSettings,
     "protocol": ProtocolSettings,
@@ -47,10 +52,10 @@ KEYS = ("recipe", "uplink", *TABLES)
 
 @dataclass
 class Simulation:
-    """What `simulate` returns."""
+    """The result of `simulate`."""
 
     curve: Curve
-    """The shared model's scores. If the training has diverged, the last one is NaN."""
+    """The shared model's scores. If the training has diverged, the last score is NaN."""
     model: nn.Module = field(repr=False)
     """The final model."""
     why: str
@@ -60,7 +65,7 @@ class Simulation:
     num_rounds: float
     """How often each fragment was merged, on average."""
     bytes_per_site: float
-    """What a site has sent and received, on average."""
+    """The bytes that a site has sent and received, on average."""
     site_steps: list[int]
     """The steps that each site has taken."""
     status: dict[str, Any] = field(repr=False)
@@ -69,10 +74,11 @@ class Simulation:
 
     @cached_property
     def data_parallel(self) -> Curve:
-        """The same task with data-parallel training. It is trained when you first read this.
+        """The scores of the same task with data-parallel training, which runs on first access.
 
-        Its seconds are calculated: the slowest site's part of a step, and then an all-reduce in
-        bf16 over the slowest link. Nothing fails there, and every site is there from the start.
+        Its times are calculated, not simulated: each step takes the slowest site's time for its
+        share of the batch, plus an all-reduce in bf16 over the slowest link. There are no failures,
+        and every site is present from the start.
         """
         return self._train_data_parallel()
 
@@ -90,9 +96,9 @@ def simulate(
 ) -> Simulation:
     """Train a task at several sites, in this process and in simulated time.
 
-    The training, the merges and the codecs are real, and the cores of a real run decide what
-    happens when. It takes about as long as the sites' steps together, and memory for all their
-    models. This sets torch's seed; the same seed gives the same run.
+    The training, the merges and the codecs are real, and the same code as in a real run decides
+    what happens when. The call takes about as long as all sites' steps together, and needs memory
+    for all their models. It sets torch's seed; the same seed gives the same run.
 
     Args:
         task: The training, as it would run on one machine.
@@ -108,7 +114,7 @@ def simulate(
         settings: The tables of a run file, as in `{"protocol": {"H": 50}}` or `{"recipe":
             "paper"}`.
         syncer_failures: When the syncer is `killed`.
-        seed: For the model, the order of the rows, and the jitter of the steps.
+        seed: For the model, the order of the samples, and the jitter of the steps.
         num_scores: How often to score the model after its start.
 
     With `merge` or `outer`, a fine-tune's learning rate isn't scaled, unless `[run] rate_factor`
@@ -138,7 +144,7 @@ def simulate(
         curve=curve,
         model=tensors.model(),
         why=why,
-        merging=_merging(tensors.merging, merge, outer),
+        merging=_describe_merging(tensors.merging, merge, outer),
         num_rounds=core.state.tally.merges / run.protocol.P,
         bytes_per_site=sum(node.up.num_bytes + node.down.num_bytes for node in nodes) / len(nodes),
         site_steps=list(tensors.steps.values()),
@@ -148,6 +154,7 @@ def simulate(
 
 
 def _check_own_step(merge: object, outer: object, tables: Mapping[str, Any]) -> None:
+    """Raise SettingsError if the caller's `merge` or `outer` argument can't be used."""
     if merge is not None and not callable(merge):
         fix = 'a rule of Atoll\'s goes into settings={"merge": {"rule": ...}}'
         raise SettingsError(f"merge = {merge!r} isn't a function: {fix}")
@@ -158,7 +165,10 @@ def _check_own_step(merge: object, outer: object, tables: Mapping[str, Any]) -> 
         raise SettingsError("both outer and settings have an outer optimizer: remove one")
 
 
-def _merging(usual: Merging, merge: MergeFunction | None, outer: OuterFunction | None) -> str:
+def _describe_merging(
+    usual: Merging, merge: MergeFunction | None, outer: OuterFunction | None
+) -> str:
+    """Describe the merge rule and the outer optimizer, for `Simulation.merging`."""
     if not merge and not outer:
         return str(usual)
     lr, momentum = usual.settings.outer.lr, usual.settings.outer.momentum
@@ -168,13 +178,16 @@ def _merging(usual: Merging, merge: MergeFunction | None, outer: OuterFunction |
 
 
 def _name_of(number: int) -> str:
-    """a, b, ..., z, za, zb, ..."""
+    """The name of the site with this index: a, b, ..., z, za, zb, ..."""
     return "z" * (number // 26) + chr(ord("a") + number % 26)
 
 
 def _settings(
     task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], is_own_step: bool
 ) -> SyncerSettings:
+    """Check the caller's settings, and add the simulation's defaults. `is_own_step` says whether
+    the caller has replaced the merge rule or the outer optimizer.
+    """
     for key in tables.keys() - KEYS:
         example = '{"protocol": {"H": 50}}'
         raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}, as in {example}")
@@ -219,7 +232,7 @@ def _world_of(
 def _schedule_failures(
     world: World, sites: Mapping[str, SimulatedSite], of_syncer: Sequence[Failure]
 ) -> float:
-    """Returns the time after which no site joins or comes back."""
+    """Put all failures on the clock. Returns the last time at which anything joins or recovers."""
     times_s = [site.joins_at_s for site in sites.values()]
 
     def schedule(failure: Failure, begin: Callable[[], None], end: Callable[[], None]) -> None:
@@ -234,7 +247,7 @@ def _schedule_failures(
             boast = partial(setattr, node, "boast")
             actions: dict[str, tuple[Callable[[], None], Callable[[], None]]] = {
                 "killed": (node.kill, node.revive),
-                "cut off": (node.cut_link, node.mend_link),
+                "cut off": (node.cut_link, node.restore_link),
                 "hung": (partial(node.stall, min(failure.for_s, 1e9)), lambda: None),
                 "miscounting": (partial(boast, MISCOUNT), partial(boast, 1)),
             }
@@ -249,6 +262,9 @@ def _schedule_failures(
 def _run_to_end(
     task: Task, tensors: RunTensors, num_scores: int, last_event_s: float
 ) -> tuple[Curve, str]:
+    """Run the simulation, scoring the model at even intervals. Returns the scores, and why the run
+    has ended.
+    """
     world, curve = tensors.world, Curve()
 
     def score() -> float:
@@ -261,7 +277,7 @@ def _run_to_end(
             while (state := world.syncer.core.state).phase != ENDED:
                 if state.tally.merges != merges:
                     merges, merged_s = state.tally.merges, max(last_event_s, world.clock.now_s)
-                    steps = tensors.num_rows / task.batch_size
+                    steps = tensors.num_samples / task.batch_size
                     show(steps / task.steps)
                     if len(curve.steps) <= min(num_scores - 1, num_scores * steps / task.steps):
                         curve.add(steps, world.clock.now_s, score())
@@ -273,11 +289,12 @@ def _run_to_end(
         last = score()
     except MergeError as error:
         why, last = f"it has diverged: {error}", math.nan
-    curve.add(tensors.num_rows / task.batch_size, world.clock.now_s, last)
+    curve.add(tensors.num_samples / task.batch_size, world.clock.now_s, last)
     return curve, why
 
 
 def _is_stuck(world: World, merged_s: float) -> bool:
+    """Whether too much time has passed since `merged_s` for another merge to be expected."""
     idle_s = world.clock.now_s - merged_s
     if idle_s < STUCK_S:  # this is asked after every event
         return False
@@ -287,6 +304,7 @@ def _is_stuck(world: World, merged_s: float) -> bool:
 
 
 def _data_parallel_step_s(sites: Sequence[SimulatedSite], numel: int) -> float:
+    """The duration of a data-parallel step: the computation, then a ring all-reduce in bf16."""
     M = len(sites)
     mbit_s = min(min(site.up_mbit_s, site.down_mbit_s) for site in sites)
     ring_s = 2 * (M - 1) / M * encoded_bytes("bf16", numel) / (mbit_s * MEGABIT_BYTES)

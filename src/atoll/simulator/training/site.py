@@ -1,4 +1,4 @@
-"""How a caller describes the sites of a simulated run."""
+"""The public classes that describe a site for `atoll.simulate`: its speed, link and failures."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ MEGABIT_BYTES = 1e6 / 8
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Something that goes wrong at a site, in simulated seconds from the run's start."""
+    """A failure of a site or the syncer. It begins `at_s` simulated seconds after the run's start,
+    and lasts for `for_s`.
+    """
 
     kind: FailureKind
-    """A `killed` site comes back with a fresh optimizer. One that is `cut off` trains on alone. A
-    `hung` one takes no steps. A `miscounting` one claims 50 times the rows that it trains."""
+    """A `killed` site restarts with a fresh optimizer. A site that is `cut off` keeps training
+    without a connection. A `hung` site takes no steps. A `miscounting` site reports 50 times as
+    many samples as it trains on."""
     at_s: float
     for_s: float = math.inf
 
@@ -35,44 +38,48 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """A fragment that a site is about to send. Its tensors are flat, in fp32, and on the CPU."""
+    """The argument of `SimulatedSite.sends`: a pseudo-gradient that a site is about to upload.
+
+    All tensors cover one fragment of the model. They are flat, in fp32, and on the CPU.
+    """
 
     pseudo_gradient: Tensor
     """The shared model's values minus the site's, after the run's codec."""
     model: Tensor
     """The shared model's newest values."""
     last_change: Tensor
-    """What the last merge has added to those."""
+    """What the last merge added to the shared model's values."""
     version: int
     """How often this fragment has been merged."""
     progress: float
-    """The run's, from 0 to 1."""
+    """The run's progress, from 0 to 1."""
     pieces: tuple[Piece, ...]
-    """Each has a tensor's `name`, and its `offset` and `stop` in the flat ones."""
+    """Where the parameters are in the flat tensors: each has a `name`, `offset` and `stop`."""
 
 
 @dataclass(frozen=True)
 class SimulatedSite:
-    """A site's speed, its link, its data, and what happens to it."""
+    """A site for `atoll.simulate`: its speed, its link, its data, and its failures."""
 
     step_s: float = 8.0
-    """The seconds that it needs for the task's whole batch. Fewer rows take less."""
+    """Seconds per step with the task's whole batch. A smaller batch takes proportionally less."""
     up_mbit_s: float = math.inf
-    """If any link has a limit, the run fits its rounds and its bits to the links."""
+    """The upload bandwidth. If any link has a limit, the run adapts its round length and its
+    compression to the links."""
     down_mbit_s: float = math.inf
     latency_s: float = 0.05
-    """One way."""
+    """The one-way latency to the syncer."""
     overhead_s: float = 0.4
-    """What each transfer of a fragment takes beyond its bytes."""
+    """A fixed time that is added to each transfer of a fragment."""
     joins_at_s: float = 0.0
     failures: Sequence[Failure] = ()
     rows: Sequence[int] | Tensor | None = None
-    """The indices of its own rows in the task's data. By default, each site has a random shard."""
+    """The indices of the site's samples in `Task.data`. By default, it gets a random shard."""
     batch_size: int | None = None
-    """For an `endless` loop: the rows in its steps, if they aren't the task's."""
+    """The site's batch size, if it differs from the task's. For an `endless` loop."""
     is_guest: bool = False
     sends: Callable[[Upload], Tensor] | None = None
-    """Returns what the site sends in place of its pseudo-gradient, to try a lie."""
+    """Simulates a dishonest site: returns what the site uploads instead of its pseudo-gradient."""
 
     def __post_init__(self) -> None:
         for name in ("step_s", "up_mbit_s", "down_mbit_s"):
@@ -83,7 +90,7 @@ class SimulatedSite:
 
     @property
     def link(self) -> Link:
-        """The simulated world has 0 for a link without a limit."""
+        """The site's link in the simulator's units: bytes per second, with 0 for no limit."""
         up, down = (
             rate * MEGABIT_BYTES if rate < math.inf else 0.0
             for rate in (self.up_mbit_s, self.down_mbit_s)

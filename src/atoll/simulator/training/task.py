@@ -77,13 +77,13 @@ class Task:
     def __post_init__(self) -> None:
         if isinstance(self.data, Mapping | tuple) or not hasattr(self.data, "__getitem__"):
             raise SettingsError(
-                f"a task's data is a {type(self.data).__name__}: pass a tensor, a list of rows or "
-                "a data set, such as TensorDataset(inputs, targets)"
+                f"a task's data is a {type(self.data).__name__}: pass a tensor, a list of samples "
+                "or a dataset, such as TensorDataset(inputs, targets)"
             )
         if self.steps < 0 or not 0 < self.batch_size <= len(self.data):
             raise SettingsError(
-                f"a task can't take {self.steps} steps of {self.batch_size} rows from "
-                f"{len(self.data)} rows: correct steps, batch_size or data"
+                f"a task can't take {self.steps} steps of {self.batch_size} samples from "
+                f"{len(self.data)} samples: correct steps, batch_size or data"
             )
         if self.loop not in get_args(LoopKind):
             kinds = ", ".join(map(repr, get_args(LoopKind)))
@@ -91,7 +91,7 @@ class Task:
         if self.accumulation is not None and self.batch_size % max(1, self.accumulation):
             raise SettingsError(
                 f"accumulation = {self.accumulation} doesn't divide batch_size = "
-                f"{self.batch_size}, which counts all rows of a step: correct one of them"
+                f"{self.batch_size}, which counts all samples of a step: correct one of them"
             )
 
     def alone(self, seed: int = 0, num_scores: int = 20) -> Curve:
@@ -102,7 +102,7 @@ class Task:
         curve = Curve([0], [0.0], [self.score_of(loop.model)])
         with progress_bar("one machine") as show:
             for step in range(1, self.steps + 1):
-                loop.step(loop.next_rows(self.batch_size), (step - 0.5) / self.steps)
+                loop.step(loop.next_samples(self.batch_size), (step - 0.5) / self.steps)
                 if step * num_scores >= len(curve.steps) * self.steps or step == self.steps:
                     curve.add(step, step, self.score_of(loop.model))
                 show(step / self.steps)
@@ -122,10 +122,10 @@ class Task:
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             return float(self.score(copy_of(model).eval()))
 
-    def batch_of(self, rows: Tensor) -> Any:
+    def batch_of(self, samples: Tensor) -> Any:
         if isinstance(self.data, Tensor | TensorDataset):
-            return self.data[rows]
-        return default_collate([self.data[row] for row in rows.tolist()])
+            return self.data[samples]
+        return default_collate([self.data[index] for index in samples.tolist()])
 
 
 def copy_of(model: nn.Module) -> nn.Module:
@@ -135,23 +135,23 @@ def copy_of(model: nn.Module) -> nn.Module:
 
 
 class Loop:
-    """A training loop. It reads its rows in random order, epoch after epoch."""
+    """A training loop. It reads its samples in random order, epoch after epoch."""
 
-    def __init__(self, task: Task, model: nn.Module, rows: Tensor) -> None:
-        self._task, self._rows, self._unread = task, rows, rows[:0]
+    def __init__(self, task: Task, model: nn.Module, samples: Tensor) -> None:
+        self._task, self._samples, self._unread = task, samples, samples[:0]
         self.model, self.optimizers = model, task.optimizers_of(model)
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         self._peaks = [(group, group["lr"]) for group in groups]
 
-    def next_rows(self, num_rows: int) -> Tensor:
-        if len(self._unread) < num_rows:
-            self._unread = self._rows[torch.randperm(len(self._rows))]
-        rows, self._unread = self._unread[:num_rows], self._unread[num_rows:]
-        return rows
+    def next_samples(self, num_samples: int) -> Tensor:
+        if len(self._unread) < num_samples:
+            self._unread = self._samples[torch.randperm(len(self._samples))]
+        samples, self._unread = self._unread[:num_samples], self._unread[num_samples:]
+        return samples
 
-    def step(self, rows: Tensor, progress: float) -> dict[str, float]:
-        """Train on these rows, at this point of the schedule. Returns the step's metrics."""
-        task, batch = self._task, self._task.batch_of(rows)
+    def step(self, samples: Tensor, progress: float) -> dict[str, float]:
+        """Train on these samples, at this point of the schedule. Returns the step's metrics."""
+        task, batch = self._task, self._task.batch_of(samples)
         if task.schedule is not None:
             for group, peak in self._peaks:
                 group["lr"] = peak * task.schedule(progress)

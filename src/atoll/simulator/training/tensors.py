@@ -84,12 +84,12 @@ class RunTensors(Payload):
         training = kind_of_training(self._start, task.optimizers_of(first), None)
         self.merging = run.merging(self.layout, varied, training)
         self.script = SCRIPTS[task.loop](task, run)
-        self.steps, self.num_rows = dict.fromkeys(sites, 0), 0
+        self.steps, self.num_samples = dict.fromkeys(sites, 0), 0
         """Each site's steps, and the rows of all."""
         self.states: dict[int, FragmentState] = {}
         self._processes: dict[str, SiteProcess] = {}
         self._sent: dict[str, Tensor] = {}
-        self._before: dict[int, Tensor] = {}
+        self._previous_values: dict[int, Tensor] = {}
         self.merge_with(None, None)
 
     def merge_with(self, merge: MergeFunction | None, outer: OuterFunction | None) -> None:
@@ -111,11 +111,11 @@ class RunTensors(Payload):
             scatter_(self.layout, fragment, state.published.values, tensors)
         return model
 
-    def step_s(self, name: str, num_rows: int) -> float:
+    def step_s(self, name: str, num_samples: int) -> float:
         """How long a site needs for these rows."""
-        return self._sites[name].step_s * num_rows / self._task.batch_size
+        return self._sites[name].step_s * num_samples / self._task.batch_size
 
-    def _rows_of(self, name: str) -> Tensor:
+    def _samples_of(self, name: str) -> Tensor:
         own = self._sites[name].rows
         if own is not None:
             return torch.as_tensor(own)
@@ -129,7 +129,7 @@ class RunTensors(Payload):
 
     def start(self, learner: str) -> None:
         model, node = copy_of(self._first), self.world.learners[learner]
-        loop = Loop(self._task, model, self._rows_of(learner))
+        loop = Loop(self._task, model, self._samples_of(learner))
         self._processes[learner] = SiteProcess(loop, tensors_of(model))
         self.script.start(learner, self._sites[learner], lambda: node.core.state.run)
         ceiling = rate_ceiling(self.layout) if self._run.run.rate_factor == "auto" else math.inf
@@ -137,7 +137,7 @@ class RunTensors(Payload):
             steps = ScaledSteps(optimizer, lambda: node.core.state.run.scaling, ceiling)
             steps.hook()
             if any(state.published.version for state in self.states.values()):
-                steps.warm_up()  # as in `join`: its optimizer is fresh, and the run isn't
+                steps.warm_up()  # as in `join`: a fresh optimizer joins a run that has begun
 
     def plan(self, learner: str) -> Plan | None:
         plan = self.script.plan(learner, self._sites[learner])
@@ -149,22 +149,22 @@ class RunTensors(Payload):
     def step(self, learner: str) -> int:
         process, node = self._processes[learner], self.world.learners[learner]
         known, own_steps = node.core.state.run, self.script.own_steps
-        if own_steps and node.step >= own_steps:  # it is leaving
+        if own_steps and node.step >= own_steps:  # the loop has ended, and the site is leaving
             return 1
         own = max(0, node.step - known.done_step) * known.step_share  # as in `Learner.progress`
         before = process.progress if known.budget == process.budget else 0.0
         process.progress, process.budget = max(before, (known.done + own) / (1 + own)), known.budget
-        rows = self.script.rows(learner, process.loop, self._sites[learner])
+        samples = self.script.next_samples(learner, process.loop, self._sites[learner])
         progress = (node.step + 0.5) / own_steps if own_steps else process.progress
-        process.metrics = process.loop.step(rows, progress)
-        node.spec = replace(node.spec, step_s=self.step_s(learner, len(rows)))
+        process.metrics = process.loop.step(samples, progress)
+        node.spec = replace(node.spec, step_s=self.step_s(learner, len(samples)))
         if own_steps:
             process.metrics[RATE] = rate_of(process.loop.optimizers[0])
         if node.step + 1 == own_steps:
             self.world.clock.after(0.0, node.finish)
         self.steps[learner] += 1
-        self.num_rows += len(rows)
-        return len(rows)
+        self.num_samples += len(samples)
+        return len(samples)
 
     def metrics(self, learner: str) -> dict[str, float]:
         return self._processes[learner].metrics
@@ -189,7 +189,7 @@ class RunTensors(Payload):
         work, fragment = process.pseudo_gradients[id.number].clone(), self.layout.fragments[number]
         if sends is not None:
             now = self.states[number].published
-            change = now.values - self._before.get(number, now.values)
+            change = now.values - self._previous_values.get(number, now.values)
             work = -sends(
                 Upload(-work, now.values, change, now.version, process.progress, fragment.pieces)
             )
@@ -240,7 +240,7 @@ class RunTensors(Payload):
         ]
         self._mergers[order.fragment].follow(order)
         merged = self._mergers[order.fragment].merge(state, parts)
-        self._before[order.fragment] = state.published.values
+        self._previous_values[order.fragment] = state.published.values
         self.states[order.fragment] = merged.state
         self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
         self.cosines = merged.cosines

@@ -88,7 +88,7 @@ def stormy_run(root: Path, seed: int, **chosen: Any) -> World:
     world.syncer.kill()
     world.run_for(5)
     world.syncer.start()
-    world.learners["l2"].mend_link()
+    world.learners["l2"].restore_link()
     world.run_for(15)
     world.learners["l1"].start()
     world.run_for(60)
