@@ -247,7 +247,7 @@ def _train_to_the_end(trainer: _TrialTrainer, learner: Learner) -> None:
 
 
 def _run_cpu_site(invite: str) -> None:
-    """Train as the CPU site. Prints an empty line after joining, and the model's digest at the end."""
+    """Train as the CPU site. Prints an empty line after joining, and the model's digest last."""
     torch.set_num_threads(1)
     trainer = _TrialTrainer(torch.device("cpu"))
     with _join(trainer, invite, "cpu", OPTIONS) as learner:

@@ -77,7 +77,7 @@ class DemoFile:
         return self.syncer.with_table("run", dataset_items=num_items, lease_items=lease_items)
 
     def sites(self, folder: RunFolder) -> SitesFile:
-        """The launcher's description of this run: one local site per learner, writing to `folder`."""
+        """The launcher's description of this run: one local site per learner, in `folder`."""
         own = RunFolder(folder.root.absolute())
         command = [sys.executable, "-P", "-m", "atoll", "learner", *words_of(table_of(self.train))]
         command += ["--min-step-s", str(self.local.min_step_s), "--tapes", str(own.tapes)]

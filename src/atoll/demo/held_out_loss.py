@@ -37,7 +37,7 @@ class PublishedLoss:
         self.first = self.best = self.last = self._evaluate()
 
     def measure(self) -> float:
-        """Load the newest merged model, and return its loss. Raises LinkError if it can't be read."""
+        """Return the newest merged model's loss. Raises LinkError if the model can't be read."""
         with follow_run(read_invite(self._folder.invite), files=self._folder.blobs()) as follower:
             follower.poll(POLL_S)
             follower.load_into(tensors_of(self._model))

@@ -117,7 +117,7 @@ class TrainedSamples:
             self.items.setdefault(place, []).append((learner, incarnation, tokens))
 
     def lost_samples(self, book: LeaseBook) -> list[int]:
-        """The places that were never trained on, although their lease is over and wasn't returned."""
+        """The places that were never trained on, although their lease is used up."""
         held = [lease.blocks for leases in book.by_life.values() for lease in leases]
         done = sorted({*range(book.num_dealt)}.difference(book.returned, *held))
         places = (at for block in done for at in book.places_of(range(block, block + 1)))

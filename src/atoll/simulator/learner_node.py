@@ -258,7 +258,7 @@ class LearnerNode:
         return self.has_stopped or self.core.state.phase != TRAINING
 
     def _loop(self) -> None:
-        """Finish one optimizer step and schedule the next. A stalled loop only tries again later."""
+        """Finish one optimizer step and schedule the next. A stalled loop tries again later."""
         if self._is_idle:
             return
         if self.world.clock.now_s < self.stalled_until_s:
@@ -500,7 +500,7 @@ class LearnerNode:
         self.tell(ev.OwnRead(digest_of_weights(map(self._own_digest, fragments))))
 
     def _upload_initial(self, fragments: tuple[int, ...]) -> None:
-        """Upload version 0, one fragment at a time. If this process dies, another sends the rest."""
+        """Upload version 0 fragment by fragment. If this process dies, another sends the rest."""
         missing = [number for number in fragments if self.core.state.holdings[number].latest < 0]
         if not missing:
             self.tell(ev.InitialUploaded())

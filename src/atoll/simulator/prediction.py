@@ -123,7 +123,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The run to predict. If neither `tokens` nor `steps` is set, it has 20 tokens per parameter."""
+    """The run to predict. Without `tokens` or `steps`, it has 20 tokens per parameter."""
 
     params: Count
     sites: tuple[PredictedSite, ...]
@@ -186,7 +186,7 @@ LETTER_S, BUCKET_POLL_S = 1.0, 0.5
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """The result of `predict`: the length of a run's rounds, and the estimates that follow from it."""
+    """The result of `predict`: the length of a run's rounds, and the estimates based on it."""
 
     setup: Setup
     P: int
@@ -313,7 +313,7 @@ class Prediction:
 
     @property
     def _transfer_cores(self) -> float:
-        """The cores available for transfers. Each process can use at most one for its connections."""
+        """The cores available for transfers. Each process uses at most one for them."""
         return BUSY * max(1, self.num_mergers)
 
     @property
@@ -338,7 +338,7 @@ class Prediction:
         }
 
     def join_cpu_s(self, num_increments: float) -> float:
-        """The mergers' CPU time to serve a learner that joins this many rounds after a full copy."""
+        """The mergers' CPU time for a learner that joins this many rounds after a full copy."""
         each_s = costs.READ_S + num_increments * costs.REPLAY_S + FULL_BYTES * costs.SERVE_S
         return each_s * self.setup.params
 

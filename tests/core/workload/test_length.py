@@ -124,9 +124,9 @@ def test_same_data_under_two_names_counts_once() -> None:
 @pytest.mark.parametrize(
     ("other", "how"),
     [
-        (epochs_of("less", 799), "800 rows at a, but 799 at b"),
-        (epochs_of("split", 800), "both have 800 rows, but other ones"),
-        (epochs_of("by-hand", 400, source=""), "800 rows at a, but 400 at b"),
+        (epochs_of("less", 799), "800 samples at a, but 799 at b"),
+        (epochs_of("split", 800), "both have 800 samples, but other ones"),
+        (epochs_of("by-hand", 400, source=""), "800 samples at a, but 400 at b"),
     ],
 )
 def test_undeclared_data_stops_all_sites_at_the_start(other: Job, how: str) -> None:

@@ -317,7 +317,7 @@ def test_user_can_name_the_training_loader_by_its_size() -> None:
     next(both)
     named = training_sampler(num_samples=30)
     assert named is not None and len(cast(Sized, named.loader.dataset)) == 30
-    with pytest.raises(LookupError, match="have 403 and 30 rows"):
+    with pytest.raises(LookupError, match="have 403 and 30 samples"):
         training_sampler(num_samples=31)
 
 

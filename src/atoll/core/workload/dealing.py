@@ -46,7 +46,7 @@ class Leases(Protocol):
     """A site's leases on a dataset."""
 
     @property
-    def num_rows(self) -> int:
+    def num_samples(self) -> int:
         """The size of the dataset."""
 
     def take_lease(self, batch_rows: int) -> range:
@@ -96,7 +96,7 @@ class Hand:
         while True:
             places = self.leases.take_lease(math.ceil(self.batch_rows))
             if places:
-                self.turn, first = divmod(places.start, self.leases.num_rows)
+                self.turn, first = divmod(places.start, self.leases.num_samples)
                 ends = (math.ceil(row / self.batch_rows) for row in (first, first + len(places)))
                 yield from self.common.between(self.turn, *ends)
                 continue

@@ -159,7 +159,7 @@ def differences(old: SyncerSettings, new: SyncerSettings, tables: Sequence[str])
 
 
 def ignored_changes(run: SyncerSettings, asked: SyncerSettings) -> Iterator[str]:
-    """Yield a message for each [service] setting in which the running `run` differs from `asked`."""
+    """Yield a message for each [service] setting in which the live `run` differs from `asked`."""
     for change in differences(run, asked, ["service"]):
         yield (
             f"{change.key} keeps its original value, {change.old!r}, instead of "

@@ -126,7 +126,7 @@ class RunFolder:
 
     @property
     def places(self) -> Path:
-        """The file that records on which machine `atoll up` has started the syncer and each site."""
+        """The file that records where `atoll up` has started the syncer and each site."""
         return self.root / "up" / "places.json"
 
     @property
@@ -161,7 +161,7 @@ class RunFolder:
 
     @property
     def chosen_folders(self) -> Path:
-        """Where `atoll up` records the parts whose table sets a custom `folder` on their machine."""
+        """Where `atoll up` records the parts that have a custom `folder` on their machine."""
         return self.root / "up" / "folders"
 
     @property
@@ -425,7 +425,7 @@ class RunFolder:
             os.close(descriptor)
 
     def delete(self) -> list[str]:
-        """Delete the files that Atoll has written here. Returns the remaining paths, files first."""
+        """Delete the files that Atoll wrote here. Returns the remaining paths, files first."""
         invite = read_invite(self.invite)
         delete_file(self.run_file)
         if self.root.parent == RUNS:  # in any other folder, .gitignore is the user's file
@@ -569,7 +569,7 @@ def watcher_at(run: Path) -> Watcher:
 
 
 def store_of(run: Path) -> Blobs | None:
-    """The store with the log of the run with this invite or folder; None if only its syncer has it."""
+    """The store that holds a run's log, given its invite or folder. None without a shared store."""
     if run.is_dir():
         return RunFolder(run).blobs()
     invite = invite_at(run)

@@ -97,7 +97,7 @@ class SlicedScript(Script):
         )
 
     def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
-        """Implements `Order`: batches `first` to `stop`. One list holds the batches of all epochs."""
+        """Implements `Order`: batches `first` to `stop`. One list holds all epochs."""
         return iter(self._batches[first : int(min(stop, len(self._batches)))])
 
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:

@@ -101,7 +101,7 @@ class MergeResult:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The inputs of a fragment's outer step. Each pseudo-gradient has all of the fragment's tiles."""
+    """The inputs of a fragment's outer step. Each pseudo-gradient has all of its tiles."""
 
     outer: OuterSettings
     rule: Rule
@@ -183,7 +183,7 @@ class FragmentMerger:
         verdict: Verdict,
         guests: Sequence[bool],
     ) -> FragmentState:
-        """Apply the outer step, with the weights that the trust checks gave the pseudo-gradients."""
+        """Apply the outer step, weighting the pseudo-gradients as the trust checks decided."""
         outer_step = self._make_step(
             state, list(map(TiledPseudoGradient, sent, verdict.parameters, guests))
         )

@@ -1,7 +1,7 @@
 """Reads from a run's log which files hold the newest version of each fragment of the model.
 
-`stored_model` does this once, and `LogFollower` keeps up with a growing log. Neither reads the values
-themselves (`values.py` does), so they are quick for a model of any size.
+`stored_model` does this once, and `LogFollower` keeps up with a growing log. Neither reads the
+values themselves (`values.py` does), so they are quick for a model of any size.
 """
 
 from __future__ import annotations
