@@ -11,7 +11,7 @@ import pytest
 from atoll.common.protocol.frames import decode, encode
 from atoll.common.protocol.limits import LONGEST_PROBLEM
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, PYTHON, UP, Audience, explain
+from atoll.core.explain import BY_HAND, PYTHON, UP, Audience, explain
 from atoll.core.messages import News
 from atoll.core.outcomes import Refused, outcome_of
 from atoll.core.problems import Problem

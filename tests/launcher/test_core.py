@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from atoll.core import problems
-from atoll.core.advice import Audience, explain
+from atoll.core.explain import Audience, explain
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.core import (
     ANSWER_S,

@@ -26,7 +26,7 @@ from atoll.cli.headline import headline, summary_lines
 from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
 from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.core import problems
-from atoll.core.advice import Audience, explain
+from atoll.core.explain import Audience, explain
 from atoll.core.settings import SettingsError
 from atoll.core.states import Outcome
 from atoll.launcher.config.run_folder import (

@@ -34,7 +34,7 @@ from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import saved
 from atoll.common.observe.status import Status, worded_for
 from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
-from atoll.core.advice import Audience
+from atoll.core.explain import Audience
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, watcher_at
 from atoll.launcher.overview import looking_at

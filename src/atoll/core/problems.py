@@ -2,7 +2,7 @@
 
 A user of `atoll up` fixes a run by changing that command and repeating it. Someone who started the
 run by hand edits the run file and restarts the syncer. The code that finds a problem doesn't know
-which of them will read about it, so it only records the facts, and `advice.explain` words them:
+which of them will read about it, so it only records the facts, and `explain.py` words them:
 
     found by             carried in                               worded by
     the syncer's core    `Reason`, then `News`                    the learner's driver

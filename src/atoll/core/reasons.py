@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, Audience, explain
+from atoll.core.explain import BY_HAND, Audience, explain
 
 ENDED = "ended"
 REPLACED = "replaced"

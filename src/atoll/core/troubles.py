@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, explain
+from atoll.core.explain import BY_HAND, explain
 from atoll.core.reasons import OLD_COPY
 from atoll.core.wording import enumerated
 

@@ -24,7 +24,7 @@ from typing import Literal
 from atoll.common.observe.health import DEGRADED, ENDING, HEALTHY, STOPPED
 from atoll.common.observe.status import Status, outcome_in
 from atoll.core import problems
-from atoll.core.advice import Audience, explain
+from atoll.core.explain import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING, TRAINING, Outcome
 from atoll.core.workload.changes import HEADING

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import HealthStatus, Status, worded_for
-from atoll.core.advice import Audience
+from atoll.core.explain import Audience
 from atoll.core.wording import enumerated
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import printable

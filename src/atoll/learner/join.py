@@ -41,8 +41,8 @@ from atoll.common.protocol import AccessError, site
 from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.model_files import ModelFiles
 from atoll.core import problems
-from atoll.core.advice import explain
 from atoll.core.events import JoinAsked
+from atoll.core.explain import explain
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import Plan
 from atoll.core.reasons import SUSPENDED

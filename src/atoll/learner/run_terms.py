@@ -26,8 +26,8 @@ from atoll.common.protocol import WireError, site
 from atoll.common.protocol.constants import LAYOUT, MODEL_FILES, SETTINGS
 from atoll.common.protocol.model_files import ModelFiles, model_files_in
 from atoll.core import problems
-from atoll.core.advice import explain
 from atoll.core.backoff import next_pause_s
+from atoll.core.explain import explain
 from atoll.core.job import RunRules
 from atoll.core.settings import JobSettings, ProtocolSettings, SettingsError, StartSetting
 from atoll.tensors import Layout, first_difference

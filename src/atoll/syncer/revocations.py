@@ -17,7 +17,7 @@ from atoll.common.store.log.moving import moved_to
 from atoll.common.store.log.reader import Recovered, read_run
 from atoll.common.store.log.writer import take_over
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, explain
+from atoll.core.explain import BY_HAND, explain
 from atoll.syncer import Refusal
 from atoll.syncer.standby import POLL_S, SILENCE_S, WAIT, OwnerWatch
 

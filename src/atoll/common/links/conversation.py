@@ -47,7 +47,7 @@ from atoll.common.store.log.identity import check_run
 from atoll.common.store.places import store_at
 from atoll.core import events as ev
 from atoll.core import problems
-from atoll.core.advice import explain
+from atoll.core.explain import explain
 from atoll.threads import new_thread
 
 GAP_S = 1.0

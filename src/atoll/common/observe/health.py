@@ -21,7 +21,7 @@ from statistics import median
 
 from atoll.common.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, Audience, explain
+from atoll.core.explain import BY_HAND, Audience, explain
 from atoll.core.reasons import SUSPENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING

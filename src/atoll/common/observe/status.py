@@ -18,7 +18,7 @@ import msgspec
 from atoll.common.store.interface import Blobs
 from atoll.common.store.log import documents
 from atoll.core import problems
-from atoll.core.advice import Audience, explain
+from atoll.core.explain import Audience, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import Outcome
 from atoll.core.syncer.status import CoreStatus

@@ -28,7 +28,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, get_args
 
-from atoll.core.advice import BY_HAND, PYTHON, UP, Audience
+from atoll.core.explain import BY_HAND, PYTHON, UP, Audience
 from atoll.core.outcomes import Refused, RunEnded, SentHome, SiteOutcome
 from atoll.core.reasons import Reason
 from atoll.threads import exit_on_crash, new_thread

@@ -6,9 +6,9 @@ import math
 from typing import TypedDict
 
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, explain
 from atoll.core.arithmetic import total
 from atoll.core.events import NEVER
+from atoll.core.explain import BY_HAND, explain
 from atoll.core.method import ending, intervals, stalls
 from atoll.core.method.state import Fragment
 from atoll.core.reasons import ENDED, SUSPENDED

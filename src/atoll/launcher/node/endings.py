@@ -11,7 +11,7 @@ from typing import NamedTuple, assert_never
 
 from atoll.common.protocol import site
 from atoll.core import problems
-from atoll.core.advice import BY_HAND, Audience, explain
+from atoll.core.explain import BY_HAND, Audience, explain
 from atoll.core.outcomes import (
     Crashed,
     PartDone,

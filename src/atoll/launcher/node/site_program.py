@@ -20,7 +20,7 @@ from atoll.common.store import StoreError
 from atoll.common.store.places import store_at
 from atoll.common.watcher import announce_final_loss, fetch_status, tell_done, tell_final_loss
 from atoll.core import problems
-from atoll.core.advice import explain
+from atoll.core.explain import explain
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING
 from atoll.deleting import delete_file

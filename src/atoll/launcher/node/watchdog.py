@@ -13,7 +13,7 @@ from __future__ import annotations
 from atoll.common.protocol import site
 from atoll.common.watcher import Poll
 from atoll.core import problems
-from atoll.core.advice import UP, explain
+from atoll.core.explain import UP, explain
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import Part

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from atoll.common.protocol import site
 from atoll.core import problems
-from atoll.core.advice import explain
+from atoll.core.explain import explain
 from atoll.core.job import Data
 from atoll.learner.dataloader.epochs import seeded
 from atoll.learner.dataloader.sampler_hook import HOOK, is_stream

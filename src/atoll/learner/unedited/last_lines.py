@@ -37,7 +37,7 @@ from torch import nn
 
 from atoll.common.protocol import site
 from atoll.core import problems
-from atoll.core.advice import explain
+from atoll.core.explain import explain
 from atoll.core.outcomes import RunEnded
 from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.own_files import warn_if_shared
