@@ -527,7 +527,7 @@ def _expect_shares(world: World) -> None:
         step_s = max(4.0, *(node.spec.step_s for node in nodes))
         limit_s = 25 * step_s * world.settings.H + 25 * max(_round_s(node, world) for node in nodes)
         if not world.run_until(has_advanced, limit_s):
-            raise Violation(f"the model is still held: {world.syncer.core.status()}")
+            raise Violation(f"merging is still paused: {world.syncer.core.status()}")
 
 
 def _round_s(node: LearnerNode, world: World) -> float:

@@ -197,7 +197,7 @@ def test_last_work_is_called_a_few_fragments_at_a_time_once_the_loop_has_stopped
     syncer.steps(2)
     assert not calls_in(syncer(ev.StopAsked("enough")))
     called = calls_in(syncer.say("a", steps_ahead=0))
-    assert len(called) == ending.AT_ONCE
+    assert len(called) == ending.FRAGMENTS_AT_ONCE
     syncer.arrive("a", min(called))
     assert len(calls_in(syncer.merge(min(called))).keys() - called.keys()) == 1
 

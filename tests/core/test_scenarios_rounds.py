@@ -15,7 +15,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradientId
 from atoll.core.states import INITIAL
-from atoll.core.syncer.status import doing
+from atoll.core.syncer.status import fragment_activity
 from atoll.simulator.network import Link
 from pair import (
     HandLearner,
@@ -66,7 +66,7 @@ def test_status_names_the_learners_in_a_merge() -> None:
     syncer.arrive("a")
     syncer.arrive("b")
     state = syncer.core.state
-    assert doing(state.fragments[0], state) == "merging work from a, b"
+    assert fragment_activity(state.fragments[0], state) == "merging work from a, b"
 
 
 @pytest.mark.parametrize("step_s", [0.001, 1.0, 600.0])
@@ -588,7 +588,7 @@ def test_status_names_the_learner_that_a_round_waits_for() -> None:
     syncer.now_s += 9.0
     for name in "ab":
         syncer.beat(name)
-    assert doing(syncer.fragment(), syncer.core.state).endswith("up to 11 s more for b")
+    assert fragment_activity(syncer.fragment(), syncer.core.state).endswith("up to 11 s more for b")
     syncer.arrive("b")
     assert syncer.core.status()["waiting"] == ""
 

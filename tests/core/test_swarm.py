@@ -148,7 +148,7 @@ def never_call_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(schedule.Schedule, "pick", tired)
 
 
-def forget_the_mark(patch: pytest.MonkeyPatch) -> None:
+def forget_merged_work(patch: pytest.MonkeyPatch) -> None:
     """Don't subtract merged work from a learner's counters."""
 
     def receipt(self: Any, holding: Any) -> Any:
@@ -171,7 +171,7 @@ def merge_below_k(patch: pytest.MonkeyPatch) -> None:
         (publish_before_durable, "durable|two digests|went from"),
         (forget_the_log, "came back with|went from"),
         (never_call_again, "after the faults"),
-        (forget_the_mark, "after the faults"),
+        (forget_merged_work, "after the faults"),
         (merge_below_k, "was merged from "),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

@@ -13,7 +13,7 @@ from rich.table import Table
 from atoll.cli.output import AsJson, page, print_json
 from atoll.cli.quantities import count_of, short_duration
 from atoll.core.ids import USUAL
-from atoll.core.method.intervals import WITH_BITS, reason, shown_links
+from atoll.core.method.intervals import WITH_BITS, bottleneck, shown_links
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
 from atoll.core.settings import SettingsError, usual_H
 from atoll.core.wording import shown_speed
@@ -316,7 +316,7 @@ def _why_that_long(predicted: Prediction) -> str:
         first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
         return f"{took}, which is the usual{first}"
     # Unlike a run, we know which link it is.
-    why = reason(replace(predicted.interval, alike_mbit_s=()))
+    why = bottleneck(replace(predicted.interval, alike_mbit_s=()))
     if predicted.interval.link and predicted.is_syncers_link_full:
         why = "of the syncer's link"
     if predicted.interval.link is None and not predicted.interval.is_awaiting:

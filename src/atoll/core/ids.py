@@ -62,7 +62,7 @@ class PseudoGradient:
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class LastMerged:
     """A learner's last merged pseudo-gradient of a fragment, and the version that contains it."""
 
     incarnation: int

@@ -84,8 +84,8 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
             )
         if pseudo_gradient.id.learner != name:
             wrong.append(f"fragment {number} keeps {pseudo_gradient.id} under {name}")
-    for name, mark in fragment.marks.items():
-        if mark.version > fragment.version:
+    for name, last_merged in fragment.marks.items():
+        if last_merged.version > fragment.version:
             wrong.append(f"fragment {number} has a merge from the future: {name}")
     round = fragment.round
     if round is not None:

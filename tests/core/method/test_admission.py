@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.core.ids import Mark, PseudoGradient, PseudoGradientId
+from atoll.core.ids import LastMerged, PseudoGradient, PseudoGradientId
 from atoll.core.method.admission import refusal
 from atoll.core.method.roster import Member, new_member
 from atoll.core.method.state import Fragment
@@ -38,7 +38,7 @@ def code(
 ) -> str:
     """The reason code at version 5 and round 9, after pseudo-gradient 6 of this life was merged."""
     fragment = Fragment(0, version=5, round_number=9, final=final)
-    fragment.marks["a"] = Mark(3, 6, 5)
+    fragment.marks["a"] = LastMerged(3, 6, 5)
     reason = refusal(pseudo_gradient, fragment, member(through), replace(SETTINGS, **settings))
     if reason is None:
         return ""
@@ -107,7 +107,7 @@ def test_dropped_pseudo_gradient_stays_dropped() -> None:
 def other_life(**changes: Any) -> str:
     """The reason code if nothing of this life was merged yet."""
     fragment = Fragment(0, version=5, round_number=9)
-    fragment.marks["a"] = Mark(2, 99, 5)
+    fragment.marks["a"] = LastMerged(2, 99, 5)
     pseudo_gradient = replace(GOOD, **changes)
     reason = refusal(pseudo_gradient, fragment, member(), SETTINGS)
     return "" if reason is None else reason.code

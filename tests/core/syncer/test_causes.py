@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.core.ids import Mark
+from atoll.core.ids import LastMerged
 from atoll.core.method.roster import new_member
 from atoll.core.method.state import Fragment, Rival
 from atoll.core.reasons import Reason
@@ -25,7 +25,7 @@ def fragments(*newest: tuple[str, ...]) -> list[Fragment]:
     """Fragments at version 5, each with these learners' work. Version 3 had work of all."""
     found = []
     for number, names in enumerate(newest):
-        marks = {name: Mark(1, 1, 5 if name in names else 3) for name in ("a", "b", "c")}
+        marks = {name: LastMerged(1, 1, 5 if name in names else 3) for name in ("a", "b", "c")}
         found.append(Fragment(number, version=5, marks=marks))
     return found
 

@@ -162,7 +162,7 @@ def test_run_is_as_long_as_its_slowest_data_needs() -> None:
 
 
 @pytest.mark.parametrize("how", ["kill", "leave"])
-def test_model_is_held_for_a_missing_site_and_then_the_run_is_suspended(how: str) -> None:
+def test_merging_is_paused_for_a_missing_site_and_then_the_run_is_suspended(how: str) -> None:
     run, loops = started(1, 1, **NON_IID, **STEPS, max_held_s=300.0)
     run.go(100)
     getattr(run["b"], how)()
@@ -268,7 +268,7 @@ def test_new_site_only_replaces_one_with_the_same_data() -> None:
         assert [*run.go(300).syncer.state.workload.missing] == missing
 
 
-def test_with_iid_data_nothing_is_held() -> None:
+def test_with_iid_data_merging_never_pauses() -> None:
     run, loops = started(1, 1)
     loops.cosine = 0.0
     run.go(100)

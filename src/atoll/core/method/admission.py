@@ -37,18 +37,20 @@ def refusal(
         return Reason("unknown_base", text)
     if pseudo_gradient.call > fragment.round_number:
         return Reason("unknown_round", f"round {pseudo_gradient.call} was never called")
-    mark, through = fragment.marks.get(pseudo_gradient.id.learner), member.through[fragment.number]
-    if mark is not None and mark.incarnation == pseudo_gradient.id.incarnation:
-        if pseudo_gradient.id.number <= mark.number:
-            return Reason(
-                "counted",
-                f"version {mark.version} has {pseudo_gradient.id} or a newer pseudo-gradient",
-            )
-        if pseudo_gradient.base < mark.version:
+    last_merged, through = (
+        fragment.marks.get(pseudo_gradient.id.learner),
+        member.through[fragment.number],
+    )
+    if last_merged is not None and last_merged.incarnation == pseudo_gradient.id.incarnation:
+        if pseudo_gradient.id.number <= last_merged.number:
+            text = f"{pseudo_gradient.id} or a newer pseudo-gradient"
+            return Reason("counted", f"version {last_merged.version} has {text}")
+        if pseudo_gradient.base < last_merged.version:
             # The learner cut before installing the version that contains its previous
             # pseudo-gradient, so this one repeats that work.
             base = pseudo_gradient.base
-            text = f"version {mark.version} already has some of its work: its base is {base}"
+            text = f"version {last_merged.version} already has some of its work: "
+            text += f"its base is {base}"
             return Reason("counted", text)
     if pseudo_gradient.first_token < through:
         return Reason("counted", f"work up to token {through} was already merged or dropped")

@@ -27,7 +27,7 @@ from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LEFT
 
-AT_ONCE = 4
+FRAGMENTS_AT_ONCE = 4
 """Enough to keep a link busy while earlier fragments are merged."""
 LAST_WORK = Reason("last", "the run is ending")
 
@@ -38,7 +38,7 @@ def next_to_call(state: MethodState) -> list[Fragment]:
     uncalled = [fragment for fragment in unfinished if not fragment.in_last_round]
     uncalled.sort(key=lambda fragment: state.schedule.call_order[fragment.number])
     num_called = len(unfinished) - len(uncalled)
-    return uncalled[: max(0, AT_ONCE - num_called)]
+    return uncalled[: max(0, FRAGMENTS_AT_ONCE - num_called)]
 
 
 def is_called(fragment: Fragment, member: Member) -> bool:
@@ -87,6 +87,10 @@ def _limit_s(
     # Count from the first call that it hasn't answered, or a stuck site would delay every fragment.
     owed = [other for other in state.fragments if other.in_last_round and _owes(other, member)]
     since_s = max(active_s, min(other.last_call_s for other in owed))
-    turns_s = 2 * AT_ONCE * (member.arrive_s + member.said.fetch_s)  # these include latency
-    bytes_s = min(intervals.all_bytes_s(member, run), run.patience_s + AT_ONCE * run.fragment_s)
+    turns_s = (
+        2 * FRAGMENTS_AT_ONCE * (member.arrive_s + member.said.fetch_s)
+    )  # these include latency
+    bytes_s = min(
+        intervals.all_bytes_s(member, run), run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s
+    )
     return since_s + patience_s + max(turns_s, bytes_s)

@@ -102,8 +102,10 @@ def counted(
     for name, limit in _token_limits(state).items():
         if name not in pseudo_gradients:
             continue
-        pseudo_gradient, mark = pseudo_gradients[name], fragment.marks.get(name)
-        num_versions = fragment.version + 1 - (mark.version if mark else pseudo_gradient.base)
+        pseudo_gradient, last_merged = pseudo_gradients[name], fragment.marks.get(name)
+        num_versions = (
+            fragment.version + 1 - (last_merged.version if last_merged else pseudo_gradient.base)
+        )
         steps = int(min(pseudo_gradient.steps, num_versions * most_steps))
         tokens = max(1, round(steps * min(pseudo_gradient.tokens / pseudo_gradient.steps, limit)))
         capped[name] = replace(

@@ -263,13 +263,15 @@ def explained(interval: SyncInterval, H: int) -> str:
     if interval.steps <= H and interval.coding == USUAL:
         return ""
     steps = max(H, interval.steps)
-    text = f"a round takes {steps:,} steps{WITH_BITS[interval.coding]}, because {reason(interval)}"
+    text = (
+        f"a round takes {steps:,} steps{WITH_BITS[interval.coding]}, because {bottleneck(interval)}"
+    )
     if interval.link is None and not interval.is_awaiting and steps > H:
         text += f". For the usual {H}, its cores and disk must be {steps / H:.2g} times as fast"
     return text
 
 
-def reason(interval: SyncInterval) -> str:
+def bottleneck(interval: SyncInterval) -> str:
     """What sets the sync interval, in the words that follow "because"."""
     if interval.is_awaiting:
         return "a site is yet to join, or to measure its link"

@@ -105,9 +105,9 @@ def _fragment_news(
 ) -> msg.FragmentNews:
     merged_number, merged_in = 0, -1
     call, tau = 0, 1
-    mark, round = fragment.marks.get(member.name), fragment.round
-    if mark is not None and mark.incarnation == member.incarnation:
-        merged_number, merged_in = mark.number, mark.version
+    last_merged, round = fragment.marks.get(member.name), fragment.round
+    if last_merged is not None and last_merged.incarnation == member.incarnation:
+        merged_number, merged_in = last_merged.number, last_merged.version
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
     elif ending.is_called(fragment, member):

@@ -35,7 +35,7 @@ from atoll.core.arithmetic import median, smooth
 from atoll.core.backoff import next_pause_s
 from atoll.core.bounded import capped_sum
 from atoll.core.events import NEVER
-from atoll.core.ids import Mark, PseudoGradient
+from atoll.core.ids import LastMerged, PseudoGradient
 from atoll.core.messages import WANTED
 from atoll.core.method import ending, guests, timing, unmerged
 from atoll.core.method.admission import refusal
@@ -69,8 +69,8 @@ EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
 
 def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
     """Whether any of the learner's work was merged into this fragment recently."""
-    mark = fragment.marks.get(member.name)
-    return fragment.version - (mark.version if mark else 0) <= RECENT_VERSIONS
+    last_merged = fragment.marks.get(member.name)
+    return fragment.version - (last_merged.version if last_merged else 0) <= RECENT_VERSIONS
 
 
 def _is_waited_for(fragment: Fragment, member: Member) -> bool:
@@ -502,7 +502,9 @@ class Rounds:
                 self.count_unmerged(member)
         # Forget learners that are gone. Otherwise rented machines with new names would pile up.
         members = self.state.roster.members
-        fragment.marks = {name: mark for name, mark in fragment.marks.items() if name in members}
+        fragment.marks = {
+            name: last_merged for name, last_merged in fragment.marks.items() if name in members
+        }
         self.call_due()
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
@@ -551,7 +553,7 @@ class Rounds:
         for term in merge.terms:
             pseudo_gradient = term.pseudo_gradient
             name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation
-            fragment.marks[name] = Mark(incarnation, pseudo_gradient.id.number, merge.version)
+            fragment.marks[name] = LastMerged(incarnation, pseudo_gradient.id.number, merge.version)
             if name in self.state.clocks:  # also while merging is paused, which has its own limit
                 self.state.clocks[name].unmerged_s = 0.0
             member = self.state.roster.members.get(name)

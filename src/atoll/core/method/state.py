@@ -17,7 +17,7 @@ from typing import cast
 from atoll.core.bounded import REMEMBERED, capped_sum, remember
 from atoll.core.effects import Merge
 from atoll.core.events import NEVER, Invited
-from atoll.core.ids import Mark, PseudoGradient, PseudoGradientId, digest_of_weights
+from atoll.core.ids import LastMerged, PseudoGradient, PseudoGradientId, digest_of_weights
 from atoll.core.method.quorum import Round
 from atoll.core.method.roster import Member, Roster, new_member
 from atoll.core.method.schedule import Schedule
@@ -49,7 +49,7 @@ class Fragment:
     merged_tokens: int = 0
     """Tokens in all merges of this fragment. `spent` is how much of the budget they used."""
     spent: int = 0
-    marks: dict[str, Mark] = field(default_factory=dict)
+    marks: dict[str, LastMerged] = field(default_factory=dict)
     """The last merged pseudo-gradient of each learner."""
     leads: dict[str, float] = field(default_factory=dict)
     """How far each site's data is ahead, see `workload/shares.py`."""
@@ -114,8 +114,12 @@ class Fragment:
 
     def has_merged(self, id: PseudoGradientId) -> bool:
         """Whether the work of this pseudo-gradient is merged, perhaps as part of a newer one."""
-        mark = self.marks.get(id.learner)
-        return bool(mark and mark.incarnation == id.incarnation and mark.number >= id.number)
+        last_merged = self.marks.get(id.learner)
+        return bool(
+            last_merged
+            and last_merged.incarnation == id.incarnation
+            and last_merged.number >= id.number
+        )
 
     def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:
         """The pseudo-gradients of this learner that may still be merged."""

@@ -344,7 +344,7 @@ def _why_idle(
     )
 
 
-def doing(fragment: Fragment, state: SyncerState) -> str:
+def fragment_activity(fragment: Fragment, state: SyncerState) -> str:
     """What is happening to a fragment; empty between two rounds."""
     round, merge = fragment.round, fragment.merge
     if round is not None:

@@ -14,7 +14,7 @@ already a round ahead:
     steps of a, b   counted   the merge takes
     24, 24          24, 24    1/2 of a's work + 1/2 of b's    equal speeds: the plain mean
     24, 4           4, 4      4/24 of a's work + all of b's   b is six times slower
-    24, none        0         nothing                         b is late or away: the model is held
+    24, none        0         nothing                         b is late or away: merging is paused
     24, 8           8, 8      8/24 of a's work + all of b's   b's late work arrives
 
 So the run takes as long as its slowest data needs. Learners notice nothing. They keep training, and
@@ -31,7 +31,7 @@ gets its share of the budget. If a has used 200 of 400 steps alone, the run grow
 that the run no longer waited for, it only does so if the user has declared that site's data.
 
 **While some data is away**, nobody may gain a lead: one round that nobody opposes can undo a site's
-classes. If the model is held like that for `max_held_s`, the run is suspended (`verdict.py`).
+classes. If merging is paused like that for `max_held_s`, the run is suspended (`verdict.py`).
 
 **Data that the model fits badly gets more say.** Adam makes all sites' steps equally long, so a
 merge is a vote, and the largest share wins every conflict. A site's work is therefore also weighted
@@ -39,9 +39,9 @@ by the square of its recent loss, up to `MOST_BOOST` times. Shares from the run 
 
 **A length in epochs** asks for each site's own data to be read that often. So if the epochs add
 up, the rule applies from the start. But the data may be shards of one corpus, so until it turns
-out to be non-IID, only the sites whose work is arriving have shares, and nothing is held.
+out to be non-IID, only the sites whose work is arriving have shares, and merging never pauses.
 
-**Before a site has shown its data**, nobody knows whether it is IID. Then nothing is held for a
+**Before a site has shown its data**, nobody knows whether it is IID. Then merging goes on without a
 site that is away. But the others may use only half of the budget, for up to `max_away_s` after the
 last new site has joined, or they could finish a short run while it is loading its model. They stop
 there, because work beyond it would make the run longer than its config. Once two sites have shown

@@ -31,10 +31,10 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
     if state.is_trained:
         return Stop("trained", ALL_TRAINED)
     has_ended = any(seat.end for seat in state.seats.taken.values())
-    is_held = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
-    is_waiting = has_ended or is_held or any(map(state.view.roster.present, state.resting))
+    is_paused = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
+    is_waiting = has_ended or is_paused or any(map(state.view.roster.present, state.resting))
     # These could add to the model, though perhaps only once their links are back.
-    able = [each for each in state.view.trusted() if not (is_held or each.name in state.resting)]
+    able = [each for each in state.view.trusted() if not (is_paused or each.name in state.resting)]
     is_adding = any(member.state != AWAY for member in able)
     is_going = is_adding or not (is_waiting or state.given_up)
     if is_going or shares.is_half_reached(state, settings, run):
@@ -42,7 +42,7 @@ def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
         return None
     if not able and ledger.is_enough(state, settings, run, is_final=False):
         return Stop("trained", ALL_FINISHED if has_ended else ALL_TRAINED)
-    awaited = _awaited(state, settings, run, is_held) or [member.name for member in able]
+    awaited = _awaited(state, settings, run, is_paused) or [member.name for member in able]
     if not awaited:
         if names := sorted(state.given_up):
             return Stop("nobody_left", f"the command has failed for good at {enumerated(names)}")
@@ -58,11 +58,11 @@ def awaited_now(state: WorkloadState, settings: ProtocolSettings, run: RunSettin
     """The sites that the others are waiting for, while none adds to the model."""
     if state.idle_since_s == NEVER:
         return []
-    return _awaited(state, settings, run, is_held=state.held_since_s != NEVER)
+    return _awaited(state, settings, run, is_paused=state.held_since_s != NEVER)
 
 
 def _awaited(
-    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, is_held: bool
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, is_paused: bool
 ) -> list[str]:
     """The sites that aren't here, but may still come and train."""
     holders = [seat.site for seat in state.seats.taken.values() if seat.site]
@@ -74,7 +74,7 @@ def _awaited(
         is_done = name in state.given_up or (site is not None and site.has_finished)
         if not (is_here or is_done):
             names.append(name)
-    if not is_held:
+    if not is_paused:
         return names
     # Sites with the same data as those that are here wouldn't end a hold.
     absent = shares.absent(state, settings, run)
