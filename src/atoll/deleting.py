@@ -52,7 +52,7 @@ IN_PART = (
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
-OF_ONE_ID = (
+TIED_TO_RUN_ID = (
     _with_drafts(r"run\.toml|report\.json"),
     "keys/" + _with_drafts(r"secret|tunnel|server\.pem|server\.key"),
     r"tapes/[^/]+/[0-9]{8}\.tape",
@@ -62,7 +62,7 @@ OF_ONE_ID = (
 )
 """What is no longer valid in a run's folder once the run has got a new ID."""
 IN_RUN_FOLDER = (
-    *OF_ONE_ID,
+    *TIED_TO_RUN_ID,
     _with_drafts(r"page\.html|published\.jsonl"),
     "up/" + _with_drafts(r"places\.json|left-off\.json|experiment\.json|relay\.json|relay\.lock"),
     "up/" + _with_drafts(r"earlier-model|earlier-ids|earlier-account\.json"),

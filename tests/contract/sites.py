@@ -269,7 +269,8 @@ class Site(LearnerNode):
     def _process_exits(self, status: int) -> None:
         attempt, now_s = self._attempt, self.world.clock.now_s
         self.kill()
-        attempt.status, attempt.worked_s = status, attempt.has("joined") * (now_s - self._joined_s)
+        attempt.exit_code = status
+        attempt.worked_s = attempt.has("joined") * (now_s - self._joined_s)
         self.node = changed(self.node, has_learner=False, finished_steps=attempt.finished_steps)
         self.world.oracle.process_exited(self.number, attempt.outcome)
         if attempt.finished_steps is not None and self._reaches_the_syncer:

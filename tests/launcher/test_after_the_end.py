@@ -93,7 +93,7 @@ def test_supervisor_reports_a_command_that_has_gone_quiet(
         command=lambda: supervisor.CommandLine(
             [sys.executable, "-I", "-c", waits], {}, 0.0, start_s=60
         ),
-        ended=lambda attempt: endings.ExitReason(attempt.status, ""),
+        ended=lambda attempt: endings.ExitReason(attempt.exit_code, ""),
     )
     assert supervisor.Supervisor(job, Restarts(False), StateFile(tmp_path)).run().code == 0
 

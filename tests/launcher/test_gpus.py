@@ -11,7 +11,7 @@ import pytest
 from atoll.launcher import scripts
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.calls import EngineError
-from atoll.launcher.engines.gpus import CUDA, HIP, Gpus, described_gpus, share_gpus
+from atoll.launcher.engines.gpus import CUDA, HIP, Gpus, describe_gpus, share_gpus
 from atoll.launcher.node.part import Part
 from cli.served import command
 from learner.unedited.test_any_command import LOOP
@@ -65,8 +65,8 @@ def test_site_that_chooses_its_own_gpus_keeps_them_to_itself() -> None:
 
 def test_shared_gpu_is_pointed_out() -> None:
     first, second, third = share_gpus(sites_asking(0, 0, 0), Gpus(list("01")))
-    assert described_gpus(second, [first, third]) == "has GPU 1"
-    assert "has GPU 0, shared with s2" in described_gpus(first, [second, third])
+    assert describe_gpus(second, [first, third]) == "has GPU 1"
+    assert "has GPU 0, shared with s2" in describe_gpus(first, [second, third])
 
 
 @pytest.mark.parametrize(

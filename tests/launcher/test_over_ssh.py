@@ -140,9 +140,9 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
     a, b = (engine_at(f"ssh://{name}", "reef", RunFolder(Path("unused"))) for name in "ab")
     with socket.create_server(("127.0.0.1", 0)) as syncer:
         ports = (free_port(), syncer.getsockname()[1])
-        way_in = a.way_in(ports[1], b)
-        assert isinstance(way_in, SshTunnel)
-        tunnel = replace(way_in, key=(boxes / "key").read_text())
+        route = a.route_to_syncer(ports[1], b)
+        assert isinstance(route, SshTunnel)
+        tunnel = replace(route, key=(boxes / "key").read_text())
         with Forward(tunnel_commands(tunnel, ports, boxes)):
             until(lambda: is_open(ports[0]), "the tunnel")
 

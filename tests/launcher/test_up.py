@@ -340,7 +340,7 @@ def test_run_of_init_is_started_from_its_own_file_and_survives_its_supervisors()
 def test_tied_part_whose_processes_were_killed_is_not_running() -> None:
     """The process that ties it to `up` survives, because it only waits for `up` to end."""
     here = Here("here", "reef", RunFolder(Path("folder")))
-    here.to_tie = {"ann"}
+    here.parts_to_tie = {"ann"}
     waits = ("sh", "-c", "echo $$ >supervisor; exec sleep 600")
     part = Part("reef", SiteTable(name="ann", on="here"), atoll=waits)
     here.prepare(part, None)

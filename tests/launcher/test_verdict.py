@@ -10,10 +10,12 @@ from atoll.common.observe.account import Account
 from atoll.core import problems
 from atoll.core.troubles import MISSING, problem_at, sentence
 from atoll.launcher.node.part import PartState
-from atoll.launcher.node.state import Best, Heard, NodeState
+from atoll.launcher.node.state import BestCheckpoint, LastHeard, NodeState
 from atoll.launcher.verdict import as_unknown, best_checkpoint, shown_time, with_mending
 
-RUNNING = PartState("running", node=NodeState("running", heard=Heard(0.6, account=Account(9e8))))
+RUNNING = PartState(
+    "running", node=NodeState("running", heard=LastHeard(0.6, account=Account(9e8)))
+)
 RESTARTING = PartState("running", node=NodeState("restarting"))
 HEALTHY: Any = {"health": {"state": "healthy", "progress": 0.2}, "account": {"at": 8e8}}
 
@@ -49,6 +51,10 @@ def test_nobody_is_told_to_act_while_a_site_is_started_again(
 
 
 def test_best_checkpoint_is_the_best_of_all_sites() -> None:
-    bests = {"a": Best(0.5, "out/checkpoint-71"), "b": Best(0.4, "out/checkpoint-43"), "c": None}
+    bests = {
+        "a": BestCheckpoint(0.5, "out/checkpoint-71"),
+        "b": BestCheckpoint(0.4, "out/checkpoint-43"),
+        "c": None,
+    }
     states = {name: PartState("over", node=NodeState(best=best)) for name, best in bests.items()}
     assert best_checkpoint(states) == ("b", "out/checkpoint-43")

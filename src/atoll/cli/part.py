@@ -11,10 +11,10 @@ import typer
 from atoll.cli.output import log_to_stderr
 from atoll.common.protocol.private import read_private
 from atoll.core.settings import LEAVE_S
-from atoll.launcher.node.keeper import keep_site
+from atoll.launcher.node.keeper import supervise_site
 from atoll.launcher.node.orphans import take_over
 from atoll.launcher.node.part import part_in
-from atoll.launcher.node.syncer_program import keep_syncer
+from atoll.launcher.node.syncer_program import supervise_syncer
 
 
 def part(
@@ -27,8 +27,8 @@ def part(
     if not probe:
         take_over(file.parent, 2 * LEAVE_S)
     if own.is_syncer:
-        reason = keep_syncer(own, file.parent)
+        reason = supervise_syncer(own, file.parent)
     else:
-        reason = keep_site(own, file.parent, probe)
+        reason = supervise_site(own, file.parent, probe)
     print(f"atoll: {reason.why}", file=sys.stderr)
     raise typer.Exit(reason.code)

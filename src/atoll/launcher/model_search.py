@@ -201,7 +201,7 @@ class ModelSearch:
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
         """Copy the run's log, but of all the model's versions only the newest."""
         there, here = syncers_store(invite.run, invite.run_id), self._new_folder()
-        files = [file for file in node.listed() if file.path.is_relative_to(there)]
+        files = [file for file in node.new_files() if file.path.is_relative_to(there)]
         names = {file: str(file.path.relative_to(there)) for file in files}
         versions = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
         node.download({file: here / names[file] for file in files if file not in versions})
@@ -219,7 +219,7 @@ class ModelSearch:
             pattern, nodes = COPY.format(site=site), {}
             with self.run.noting(on):
                 for node in self.run.places[on].files(site):
-                    nodes[node] = [file for file in node.listed() if file.path.match(pattern)]
+                    nodes[node] = [file for file in node.new_files() if file.path.match(pattern)]
             times = [file.modified_s for files in nodes.values() for file in files]
             times += [path.stat().st_mtime for path in self.run.folder.root.glob(pattern)]
             if times:

@@ -67,8 +67,8 @@ def nodes_of(engine: Engine, name: str) -> list[Node]:
     """A stopped part's folders, if the engine can read them. Raises EngineError."""
     nodes: list[Node] = []
     for files in engine.files(name):
-        label, own = f"{name}.{len(nodes) + 1}" if nodes else name, files.own()
-        results = [file for file in files.listed() if file.path not in own]
+        label, own = f"{name}.{len(nodes) + 1}" if nodes else name, files.non_results()
+        results = [file for file in files.new_files() if file.path not in own]
         if all(results != list(node.written) for node in nodes):  # nodes may share their disk
             written = {file: _path_at_home(label, file.path) for file in results}
             nodes.append(Node(label, engine.on, files, written))
@@ -104,7 +104,7 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
         sentence = f"left {what} ({_size(left)}) in {folder} on {engine.on}"
         if any(CHECKPOINT.search(str(file.path)) for file in left):
             sentence += ". To resume from one of its checkpoints, you need these too"
-        if command := engine.how_to_copy(folder):
+        if command := engine.copy_command(folder):
             sentence += f". To get them: {command}"
         sentences.append(sentence)
     return sentences

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import atoll
 from atoll.launcher import scripts
-from atoll.launcher.node.part import Brought, python_in
+from atoll.launcher.node.part import AtollCopy, python_command_of
 from atoll.launcher.work import pack_private
 
 
@@ -33,11 +33,11 @@ def own_package() -> Package:
     return Package(gzip.compress(whole, 3), hashlib.sha256(whole).hexdigest()[:12])
 
 
-def brought_for(trainer: str, needs_bucket: bool) -> Brought:
+def brought_for(trainer: str, needs_bucket: bool) -> AtollCopy:
     """What a part brings to a machine on which the command `trainer` runs, if any."""
     requirements = []
     for line in metadata.requires("atoll") or ():
         requirement, _, condition = line.partition(";")
         if not condition or (needs_bucket and re.search(r"\bbucket\b", condition)):
             requirements.append(requirement.strip())
-    return Brought(own_package().digest, tuple(requirements), python_in(trainer))
+    return AtollCopy(own_package().digest, tuple(requirements), python_command_of(trainer))

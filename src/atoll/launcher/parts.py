@@ -137,7 +137,7 @@ def bare_parts(
     for table in (syncer, *file.sites):
         engine = places[table.on]
         for key in ("folder", "options"):
-            if getattr(table, key) and key not in engine.keys:
+            if getattr(table, key) and key not in engine.supported_keys:
                 raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
         is_here, env = table.on == HERE, dict(table.env)
         if table in file.sites[1:]:
@@ -156,7 +156,7 @@ def bare_parts(
             table,
             command=shlex.join([*atoll, "syncer"]) if table is syncer else command,
             nodes=max(table.nodes, engine.num_machines),
-            image=table.image if "image" in engine.keys else "",
+            image=table.image if "image" in engine.supported_keys else "",
             folder=str(engine.folder.root.absolute()) if is_here else table.folder,
             env=env,
             price_per_hour=0.0,  # a new price shouldn't restart a site
@@ -194,7 +194,9 @@ def ways_of(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]
             ways[part.name] = parse_address(syncer.table.address)
             continue
         with about(part.name, part.table.on):
-            ways[part.name] = places[syncer.table.on].way_in(syncer.port, places[part.table.on])
+            ways[part.name] = places[syncer.table.on].route_to_syncer(
+                syncer.port, places[part.table.on]
+            )
     return ways
 
 

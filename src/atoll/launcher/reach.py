@@ -35,6 +35,6 @@ def read_saved_status(watcher: Watcher, engine: Engine, stack: ExitStack) -> Non
     documents = [log / "doc" / name for name in (STATUS, HISTORY)]
     copy = stack.enter_context(TemporaryDirectory(prefix="atoll-"))
     for node in engine.files(SYNCER):
-        files = [file for file in node.listed() if file.path.parent in documents]
+        files = [file for file in node.new_files() if file.path.parent in documents]
         node.download({file: Path(copy, file.path.relative_to(log)) for file in files})
     watcher.blobs = store_at(copy)

@@ -25,13 +25,13 @@ from atoll.launcher.earlier_model import fetched_from, note_in
 from atoll.launcher.engines.calls import NoModelError
 from atoll.launcher.found_run import found_run
 from atoll.launcher.node.part import PartState
-from atoll.launcher.node.state import Heard
+from atoll.launcher.node.state import LastHeard
 from atoll.launcher.outputs import numbered
 from atoll.launcher.relay import end_relay
 from atoll.launcher.verdict import last_heard, shown_time
 
 
-def _losses(heard: Heard) -> str:
+def _losses(heard: LastHeard) -> str:
     lost = "the training since that copy, the optimizers' states, the page's charts, and the files"
     loop = ". Its loop starts from the beginning, with that model" * heard.has_whole_loops
     return f"{lost} on any machine that is gone{loop}"

@@ -42,7 +42,7 @@ from atoll.launcher.core import ANSWER_S, POLL_S, Action, Answers, Fail, LaunchC
 from atoll.launcher.earlier_model import note_in
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError, last_line, printable
-from atoll.launcher.engines.gpus import described_gpus
+from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.outputs import LOG_LINES, remove_part
@@ -181,7 +181,7 @@ class Launch:
         for site in sites:
             there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
             neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
-            gpus = described_gpus(site, neighbours)
+            gpus = describe_gpus(site, neighbours)
             if gpus and self._engine(site.name).divides_gpus:
                 self.say(site.name, gpus)
 
@@ -318,9 +318,9 @@ class Launch:
         here = self.places[HERE]
         assert isinstance(here, Here)
         if not self.wanted.detaches:
-            here.to_tie = set(self.core.parts)
+            here.parts_to_tie = set(self.core.parts)
             if self.core.has_remote_parts:
-                here.to_tie.remove(SYNCER)
+                here.parts_to_tie.remove(SYNCER)
         if self.core.parts[SYNCER].table.on == HERE and self.core.has_remote_parts:
             self.say("syncer", "runs on this machine: the run only goes on while this stays on")
 

@@ -16,7 +16,7 @@ from atoll.core.wording import enumerated
 from atoll.launcher.config.sites import SYNCER
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.node.part import PartState
-from atoll.launcher.node.state import Best, Heard
+from atoll.launcher.node.state import BestCheckpoint, LastHeard
 
 REPEAT = "repeat this command"
 """How `atoll up` tells its user to run it again."""
@@ -26,15 +26,15 @@ OLD_S = 5.0
 """A status is old once the syncer has been silent for this long."""
 
 
-def last_heard(states: Mapping[str, PartState]) -> Heard:
+def last_heard(states: Mapping[str, PartState]) -> LastHeard:
     """The newest that any site knows of the run."""
     heard = [state.node.heard for state in states.values()]
-    return max(heard, key=lambda each: each.account.at, default=Heard())
+    return max(heard, key=lambda each: each.account.at, default=LastHeard())
 
 
 def best_checkpoint(states: Mapping[str, PartState]) -> tuple[str, str] | None:
     """The site and the path of the best checkpoint, if the trainer keeps one."""
-    found: dict[Best, str] = {
+    found: dict[BestCheckpoint, str] = {
         state.node.best: name for name, state in states.items() if state.node.best
     }
     return (found[min(found)], printable(min(found).path)) if found else None
@@ -71,7 +71,7 @@ def as_unknown(
     status: Status, states: Mapping[str, PartState], syncer_on: str, repeat: str
 ) -> Status:
     """The last status of a run whose syncer is silent: since when, and what to do."""
-    own = Heard(status.get("health", {}).get("progress", 0.0), account=account_in(status))
+    own = LastHeard(status.get("health", {}).get("progress", 0.0), account=account_in(status))
     heard = max(own, last_heard(states), key=lambda each: each.account.at)
     since = f" since {shown_time(heard.account.at)}" if heard.account.at else ""
     why = f"no news of the run{since}. {_what_to_do(states, syncer_on, repeat)}"

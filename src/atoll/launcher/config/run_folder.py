@@ -59,7 +59,7 @@ from atoll.common.store.log.reader import blobs_of, check_first_entry, has_begun
 from atoll.common.store.places import address_of, store_at
 from atoll.common.watcher import Watcher
 from atoll.core.settings import BUDGET_KEYS, SettingsError
-from atoll.deleting import IN_RUN_FOLDER, OF_ONE_ID, delete_file, delete_if_empty, delete_own
+from atoll.deleting import IN_RUN_FOLDER, TIED_TO_RUN_ID, delete_file, delete_if_empty, delete_own
 from atoll.launcher.config.run_file import (
     SYNCER_KEYS,
     differences,
@@ -207,7 +207,7 @@ class RunFolder:
         interrupted and has to be repeated.
         """
         write_whole(self.root / "up" / "earlier-ids", "\n".join(dict.fromkeys(self.run_ids)))
-        delete_own(self.root, OF_ONE_ID)
+        delete_own(self.root, TIED_TO_RUN_ID)
         delete_file(self.invite)
 
     @property

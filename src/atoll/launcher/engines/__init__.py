@@ -60,7 +60,7 @@ class Engine(ABC):
     """Whether we log in to its machines, and bring Atoll along."""
     divides_gpus: ClassVar[bool] = False
     """Whether its sites share machines, whose GPUs Atoll divides among them (`cards.py`)."""
-    keys: ClassVar[tuple[str, ...]] = ()
+    supported_keys: ClassVar[tuple[str, ...]] = ()
     """Which of `folder`, `image` and `options` mean something here."""
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -83,7 +83,7 @@ class Engine(ABC):
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Bring the part's files here, without starting it. None keeps the old working folder."""
 
-    def how_to_copy(self, folder: str) -> str:
+    def copy_command(self, folder: str) -> str:
         """A command with which the user gets a folder from here; empty if there is none."""
         return ""
 
@@ -133,7 +133,7 @@ class Engine(ABC):
         """The syncer's `part.json`, if there is one."""
         return None
 
-    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+    def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         """How a site reaches a syncer that is here, if the run has no store."""
         raise EngineError(f"sites on {site.on} can't reach a syncer on {self.on}: {USE_BUCKET}")
 

@@ -96,7 +96,7 @@ def _with_gpus(part: Part, given: Mapping[str, Sequence[str]], variables: Sequen
     return msgspec.structs.replace(part, table=replace(part.table, env=env))
 
 
-def described_gpus(site: Part, neighbours: Sequence[Part]) -> str | None:
+def describe_gpus(site: Part, neighbours: Sequence[Part]) -> str | None:
     """For the screen: which gpus a site has, and who else has one of them."""
     own = gpus_of(site)
     if not own:

@@ -46,7 +46,7 @@ class Here(Engine):
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
-        self.to_tie: set[str] = set()
+        self.parts_to_tie: set[str] = set()
         """The names of the parts to tie to this process."""
         self._tied: dict[str, subprocess.Popen[bytes]] = {}
         self._parts = folder.root.absolute() / "up" / "here"
@@ -81,7 +81,7 @@ class Here(Engine):
 
     def start(self, part: Part) -> None:
         home, log = self._parts / part.name, self.folder.log(part.name)
-        is_tied = part.name in self.to_tie
+        is_tied = part.name in self.parts_to_tie
         log.parent.mkdir(parents=True, exist_ok=True)
         self._forget(part.name)
         with (home / "lock").open("w") as lock, log.open("ab") as out:
@@ -171,7 +171,7 @@ class Here(Engine):
     def unchecked_syncer(self) -> bytes | None:
         return _text(self._parts / SYNCER / PART).encode()
 
-    def way_in(self, port: int, site: Engine) -> Address:
+    def route_to_syncer(self, port: int, site: Engine) -> Address:
         return Address(LOOPBACK if site is self else socket.gethostname(), port)
 
     def reach(self, port: int) -> AbstractContextManager[Address]:

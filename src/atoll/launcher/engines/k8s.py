@@ -38,7 +38,7 @@ NO_POD = "its Job has no pod: `kubectl describe job` says why"
 class Kubernetes(Engine):
     """See `Engine`."""
 
-    keys = ("image", "options")
+    supported_keys = ("image", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
@@ -289,9 +289,9 @@ class Kubernetes(Engine):
             return of_site
         return of_site | {"container": {k: v for k, v in container.items() if k != "resources"}}
 
-    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+    def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         if not isinstance(site, Kubernetes) or site.context != self.context:
-            return super().way_in(port, site)
+            return super().route_to_syncer(port, site)
         namespace = self._call("config", "view", "--minify", "--output=jsonpath={..namespace}")
         return Address(f"{self._name(SYNCER)}.{namespace or 'default'}.svc", port)
 

@@ -39,11 +39,11 @@ class PartFiles:
     def __init__(self, shell: Shell, name: str) -> None:
         self._shell, self._name = shell, name
 
-    def listed(self) -> list[PartFile]:
+    def new_files(self) -> list[PartFile]:
         """The regular files that were created or changed after the part's first setup."""
         return files_in(self._shell.read(_code_for("list_new_files"), self._name))
 
-    def own(self) -> set[PurePosixPath]:
+    def non_results(self) -> set[PurePosixPath]:
         """The files that are Atoll's or belong to the working copy, and so aren't results."""
         code = _code_for("list_files_that_are_no_results", REMOTE_NAMES)
         names = self._shell.read(code, self._name).split(b"\0")

@@ -40,7 +40,7 @@ TRIES, ANSWER_S = 3, 45.0
 class Ray(Engine):
     """See `Engine`."""
 
-    keys = ("options",)
+    supported_keys = ("options",)
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
@@ -199,11 +199,13 @@ class Ray(Engine):
         raw: bytes | None = self._ask(SYNCER, "read", PART)
         return raw
 
-    def way_in(self, port: int, site: Engine) -> Address:
+    def route_to_syncer(self, port: int, site: Engine) -> Address:
         if self._host and site is not self:
             return Address(self._host, port)
         head = next(node for node in self._nodes() if HEAD in node["Resources"])
         return Address(head["NodeManagerAddress"], port)
 
     def reach(self, port: int) -> AbstractContextManager[Address]:
-        return nullcontext(Address(self._host, port) if self._host else self.way_in(port, self))
+        return nullcontext(
+            Address(self._host, port) if self._host else self.route_to_syncer(port, self)
+        )

@@ -37,7 +37,7 @@ class Sky(Engine):
 
     poll_s = 15.0
     has_lasting_disk = sees_folders = False
-    keys = ("image", "options")
+    supported_keys = ("image", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)

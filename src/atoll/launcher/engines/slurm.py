@@ -26,7 +26,7 @@ class Slurm(ShellEngine):
     """See `Engine`."""
 
     loses_files = has_lasting_disk = False
-    keys = ("folder", "options")
+    supported_keys = ("folder", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         login, _, self._partition = on.partition("://")[2].partition("/")

@@ -64,7 +64,7 @@ class ShellEngine(Engine):
         remote = [node for node in self._nodes if node.to]
         return [[*SSH, *listening(port), *node.to, wait_for_beats()] for node in remote]
 
-    def how_to_copy(self, folder: str) -> str:
+    def copy_command(self, folder: str) -> str:
         *port, login = self._first.to or [""]
         if not login or len(self._nodes) > 1:
             return ""
@@ -91,7 +91,7 @@ class Ssh(ShellEngine):
     loses_files = False
     takes_tunnels = True
     divides_gpus = True
-    keys = ("folder",)
+    supported_keys = ("folder",)
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         logins = on.partition("://")[2].split(",")
@@ -177,7 +177,7 @@ class Ssh(ShellEngine):
             )
             return host_keys_in("".join(call(find).stdout for find in finds))
 
-    def way_in(self, port: int, site: Engine) -> Address | SshTunnel:
+    def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
 
     def is_reached_by(self, site: Engine) -> bool:

@@ -59,7 +59,7 @@ LEFT_EARLY = ExitReason(
 class Attempt:
     """What is known about one start of the command."""
 
-    status: int | None = None
+    exit_code: int | None = None
     """Its exit code, or minus the signal that killed it. None if we had to stop it."""
     events: list[site.SiteEvent] = field(default_factory=list)
     worked_s: float = 0.0
@@ -95,7 +95,7 @@ class Attempt:
     def finished_steps(self) -> int | None:
         """The steps of its loop, if that has ended by itself, and the run should hear of it."""
         done = self.outcome
-        is_done = isinstance(done, PartDone) and (done.is_certain or self.status == 0)
+        is_done = isinstance(done, PartDone) and (done.is_certain or self.exit_code == 0)
         return done.steps if isinstance(done, PartDone) and is_done and done.ends_run else None
 
     @property
@@ -118,9 +118,9 @@ class Attempt:
     @property
     def ending(self) -> str:
         """How it has ended, as in "the command ..."."""
-        if self.status is not None and self.status < 0:
-            return f"was killed by signal {-self.status}"
-        return f"exited with code {self.status}"
+        if self.exit_code is not None and self.exit_code < 0:
+            return f"was killed by signal {-self.exit_code}"
+        return f"exited with code {self.exit_code}"
 
     @property
     def why_not_joining(self) -> str:
@@ -131,14 +131,18 @@ class Attempt:
         """What the rule for restarts needs to know."""
         outcome = self.outcome
         crash = outcome if isinstance(outcome, Crashed) else Crashed()
-        is_error = self.status is not None and self.status > 0 and self.status != site.TOLD_TO_STOP
+        is_error = (
+            self.exit_code is not None
+            and self.exit_code > 0
+            and self.exit_code != site.TOLD_TO_STOP
+        )
         has_crashed = is_error and not crash.is_outage
         position = outcome.position if isinstance(outcome, Crashed | PartDone) else ""
         return FailedStart(
             self.worked_s,
             has_progressed or crash.is_hung,
             crash.is_outage,
-            was_killed=self.status is not None and self.status < 0,
+            was_killed=self.exit_code is not None and self.exit_code < 0,
             position=position if has_crashed else "",
             why=crash.why or f"the command {self.ending}",
             has_crashed=has_crashed,
@@ -149,7 +153,7 @@ def after_attempt(
     attempt: Attempt, start_s: float = 0.0, audience: Audience = BY_HAND
 ) -> ExitReason | FailedStart:
     """Why a site's job is over, or how this start has failed. See `CommandLine` for `start_s`."""
-    outcome, has_succeeded = attempt.outcome, attempt.status == 0
+    outcome, has_succeeded = attempt.outcome, attempt.exit_code == 0
     match outcome:
         case Refused(why, problem):
             return ExitReason(site.MISTAKE, why, encoded_problem=problem)
@@ -176,15 +180,15 @@ def after_attempt(
 def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedStart:
     if attempt.is_dismissed:
         return attempt.as_failure(has_progressed=True)
-    if attempt.status is None:
+    if attempt.exit_code is None:
         why = f"the command hasn't joined within --start-s {start_s:g}"
         return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
-    if attempt.status == 0 and attempt.has("joined"):
+    if attempt.exit_code == 0 and attempt.has("joined"):
         return LEFT_EARLY
-    if attempt.status in (0, site.MISTAKE) and not attempt.has("joining"):
+    if attempt.exit_code in (0, site.MISTAKE) and not attempt.has("joining"):
         why = f"the command {attempt.ending} without joining the run"
         return ExitReason(
-            site.MISTAKE, why if attempt.status else f"{why}: {attempt.why_not_joining}"
+            site.MISTAKE, why if attempt.exit_code else f"{why}: {attempt.why_not_joining}"
         )
     return attempt.as_failure(has_progressed=attempt.has("trained"))
 

@@ -36,7 +36,7 @@ from atoll.launcher.node.endings import ExitReason
 from atoll.launcher.node.part import CAN_MOVE, COPY_NOTES, PART, Part
 from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.site_program import SiteProgram
-from atoll.launcher.node.state import Heard, StateFile
+from atoll.launcher.node.state import LastHeard, StateFile
 from atoll.launcher.node.supervisor import CommandLine, Supervisor
 from atoll.launcher.node.tunnel import CONNECT_S, Forward, commands_to_relay, tunnel_commands
 from atoll.launcher.node.watchdog import Watchdog, is_alone, why_not_start
@@ -52,7 +52,7 @@ HEARD = "heard.json"
 log = logging.getLogger("atoll.run")
 
 
-def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
+def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     """Run a site on this node, in its folder `home`."""
     invite = invite_in(part.invite.encode(), home / PART)
     own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
@@ -72,7 +72,9 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
         checkpoint = folder.of_learner(part.name)
         watcher, report = Watcher(invite), StateFile(None if only_probe else home)
         with suppress(OSError, msgspec.DecodeError):  # the machine may have rebooted
-            report.update(heard=msgspec.json.decode((checkpoint / HEARD).read_bytes(), type=Heard))
+            report.update(
+                heard=msgspec.json.decode((checkpoint / HEARD).read_bytes(), type=LastHeard)
+            )
         while True:
             poll = watcher.poll()
             if poll.answers or poll.status.get("phase") in (ENDED, SUSPENDED):
@@ -122,7 +124,7 @@ def keep_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
 
 def _remember(status: Status, report: StateFile, folder: Path) -> None:
     if status.get("merging"):  # until then, the run doesn't know what kind of model it has
-        heard = Heard(
+        heard = LastHeard(
             progress=status["health"]["progress"],
             merges_as_new=status["merges_as_new"],
             training=status["training"],

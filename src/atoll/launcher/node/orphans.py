@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-HOME = "ATOLL_PART_HOME"
+PART_HOME = "ATOLL_PART_HOME"
 """Marks the processes of a part. They inherit it, even in sessions of their own."""
 
 log = logging.getLogger("atoll.run")
@@ -26,11 +26,11 @@ def take_over(home: Path, leave_s: float) -> None:
     orphans = [
         process
         for process in psutil.process_iter(["environ"], ad_value={})
-        if process.info["environ"].get(HOME) == mark
+        if process.info["environ"].get(PART_HOME) == mark
     ]
     if orphans:
         log.info("waiting up to %g s for the command of the last supervisor to exit", leave_s)
     for process in psutil.wait_procs(orphans, leave_s)[1]:
         with suppress(psutil.Error):
             process.kill()
-    os.environ[HOME] = mark
+    os.environ[PART_HOME] = mark

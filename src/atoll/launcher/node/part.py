@@ -59,13 +59,13 @@ class SshTunnel(msgspec.Struct, frozen=True):
     key: str = ""
 
 
-class Brought(msgspec.Struct, frozen=True):
+class AtollCopy(msgspec.Struct, frozen=True):
     """The Atoll that a part brings along."""
 
     digest: str
     requirements: tuple[str, ...]
     trainer: tuple[str, ...]
-    """See `python_in`. Empty on a machine that only has the syncer."""
+    """See `python_command_of`. Empty on a machine that only has the syncer."""
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -86,7 +86,7 @@ class Part(msgspec.Struct, frozen=True):
     """Whether the invite's address leads through the user's machine (`launcher/relay.py`)."""
     atoll: tuple[str, ...] = ("atoll",)
     """The command that runs Atoll."""
-    brought: Brought | None = None
+    brought: AtollCopy | None = None
     healthy_s: float = HEALTHY_S
     """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
     experiment: str = ""
@@ -241,7 +241,7 @@ def _environment_of(part: Part) -> dict[str, str]:
     return env
 
 
-def python_in(command: str) -> tuple[str, ...]:
+def python_command_of(command: str) -> tuple[str, ...]:
     """The words that start a command's Python, or else its program, whose first line may say."""
     words = shlex.split(command)
     if words[1:2] == ["run"] and PurePosixPath(words[0]).name in _RUNNERS:

@@ -20,7 +20,7 @@ from atoll.common.observe.account import Account
 STATE = "state.json"
 
 
-class Heard(msgspec.Struct, frozen=True):
+class LastHeard(msgspec.Struct, frozen=True):
     """What a site has last heard of its run. If the syncer's machine vanishes, that is all."""
 
     progress: float = 0.0
@@ -30,7 +30,7 @@ class Heard(msgspec.Struct, frozen=True):
     account: Account = Account()
 
 
-class Best(msgspec.Struct, frozen=True, order=True):
+class BestCheckpoint(msgspec.Struct, frozen=True, order=True):
     """The checkpoint that a site's trainer calls its best. A lower score is better."""
 
     score: float
@@ -59,8 +59,8 @@ class NodeState(msgspec.Struct, frozen=True):
     """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
     warnings: tuple[str, ...] = ()
     """What Atoll has warned of inside the command."""
-    heard: Heard = Heard()
-    best: Best | None = None
+    heard: LastHeard = LastHeard()
+    best: BestCheckpoint | None = None
 
 
 def node_state_in(text: str) -> NodeState:

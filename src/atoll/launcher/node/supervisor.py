@@ -37,7 +37,7 @@ from atoll.core.settings import LEAVE_S
 from atoll.launcher.node.activity import OutputWatch, family_of
 from atoll.launcher.node.endings import STOPPED, Attempt, ExitReason, after_failure
 from atoll.launcher.node.restarts import FailedStart, Restarts
-from atoll.launcher.node.state import Best, StateFile
+from atoll.launcher.node.state import BestCheckpoint, StateFile
 
 REMIND_S = 45.0
 """When to say that the command hasn't joined yet. The interval then doubles."""
@@ -153,8 +153,8 @@ class Supervisor:
                 self._watch(process, events, attempt, command.start_s)
                 fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
                 while self._may_still_leave(max(command.leave_s, attempt.needed_s)):
-                    attempt.events, attempt.status = site.events_in(events), process.poll()
-                    is_saving = attempt.has_seen_end and attempt.status is None
+                    attempt.events, attempt.exit_code = site.events_in(events), process.poll()
+                    is_saving = attempt.has_seen_end and attempt.exit_code is None
                     if not attempt.has_learner and not is_saving:
                         break
                     time.sleep(POLL_S)
@@ -176,7 +176,7 @@ class Supervisor:
         self._report.update(warnings=warnings[:MOST_WARNINGS], has_learner=attempt.has_learner)
         for event in [event for event in attempt.events if event.kind == "best"][-1:]:
             score, _, path = event.text.partition(" ")
-            self._report.update(best=Best(float(score), path))
+            self._report.update(best=BestCheckpoint(float(score), path))
         if attempt.has("stepped"):
             self._report.update(has_stepped=True)
 
@@ -213,7 +213,7 @@ class Supervisor:
                 remind_s *= 2
                 text = "the command hasn't joined the run after %.0f s: %s"
                 log.info(text, took_s, self._program.why_not_joining(attempt))
-        attempt.status = process.poll()
+        attempt.exit_code = process.poll()
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

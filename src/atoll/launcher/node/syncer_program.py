@@ -34,7 +34,7 @@ LEAVE_S = 40.0
 """How long it gets to write a last snapshot."""
 
 
-def keep_syncer(part: Part, home: Path) -> ExitReason:
+def supervise_syncer(part: Part, home: Path) -> ExitReason:
     """Run the syncer on this node, in its folder `home`."""
     if part.table.on == HERE:  # it uses the user's own run folder
         folder = RunFolder(Path(part.table.folder))
@@ -74,13 +74,13 @@ class SyncerProgram:
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
         """See `Program`."""
-        if attempt.status == FENCED:
+        if attempt.exit_code == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
-        if attempt.status == site.MISTAKE:
+        if attempt.exit_code == site.MISTAKE:
             outcome = attempt.outcome
             why = outcome.why if isinstance(outcome, Refused) else "see the syncer's error above"
             return ExitReason(site.MISTAKE, why)
-        has_exited = attempt.status == 0 or attempt.is_stopped
+        has_exited = attempt.exit_code == 0 or attempt.is_stopped
         if has_exited and not self.part.keeps_serving and self._saved_phase() == ENDED:
             return RUN_IS_OVER
         if attempt.is_stopped and self._saved_phase() == SUSPENDED:
