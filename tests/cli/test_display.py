@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from atoll.cli.display import RunDisplay, show_report, view
-from atoll.cli.headline import data_seen
+from atoll.cli.headline import data_lines
 from atoll.core.troubles import MISSING, sentence
 from atoll.demo.report import Fault, Report
 from atoll.launcher.progress import Progress
@@ -139,7 +139,7 @@ def test_file_gets_the_time_left_at_the_start_and_at_each_tenth(
 def test_sites_with_the_same_data_share_a_line() -> None:
     site = {"data": "#x", "steps": 50.0, "counted": 30.0, "passes": 0.5, "share": 0.6}
     seen: Any = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
-    assert data_seen({"seen": seen, "by_shares": True}) == [
+    assert data_lines({"seen": seen, "by_shares": True}) == [
         (
             "the model has seen 60 steps of the data of a, b (as many rows as 1.0 passes), "
             "60% of its training"

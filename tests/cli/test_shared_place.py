@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.watch import first_line
+from atoll.cli.watch import status_line
 from atoll.common.observe.dashboard.history import load_history
 from atoll.common.store import BucketFailed
 from atoll.common.store.folder import FolderBlobs
@@ -89,7 +89,7 @@ def test_watch_does_not_blame_the_syncer_for_the_store_or_the_clock(
     running: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def line() -> str:
-        return first_line(watcher_at(running.root).poll(), "reef", running.root)
+        return status_line(watcher_at(running.root).poll(), "reef", running.root)
 
     def down(*_: object) -> None:
         raise BucketFailed("s3://runs", OSError("status code: 503 Service Unavailable"))

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from atoll.cli.summary import is_over, summary
-from atoll.cli.watch import first_line, view
+from atoll.cli.summary import is_over, json_summary
+from atoll.cli.watch import status_line, view
 from atoll.common.observe.dashboard.history import Past
 from atoll.common.observe.status import save_status
 from atoll.common.protocol.addresses import Address
@@ -86,7 +86,7 @@ def shown(look: Poll) -> str:
 def test_advice_names_the_run_so_that_it_is_found(run: str, argument: str):
     missing = problems.SitesMissing(("b",), ("b",), can_remove=True)
     health = {**STATUS["health"], "problems": [problems.encode(missing)]}
-    line = first_line(Poll(STATUS | {"health": health}), "reef", Path(run))
+    line = status_line(Poll(STATUS | {"health": health}), "reef", Path(run))
     assert line.endswith(f"atoll remove {argument} b")
 
 
@@ -108,8 +108,8 @@ def test_silent_syncer_is_shown_with_the_last_figures():
     assert "unknown\nits syncer hasn't answered for 42 s (connection refused)" in text
     assert "stopped" not in text and "site-b" in text
     assert "unknown" in shown(Poll({}, "connection refused"))
-    assert summary(Poll({}, "x"), "reef")["answers"] is False
-    assert summary(Poll(STATUS, "x"), "reef")["state"] == "unknown"
+    assert json_summary(Poll({}, "x"), "reef")["answers"] is False
+    assert json_summary(Poll(STATUS, "x"), "reef")["state"] == "unknown"
 
 
 def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
@@ -122,7 +122,7 @@ def test_a_run_whose_learners_have_all_left_is_stopped_and_had_learners():
 
 
 def test_lost_work_of_a_learner_is_not_shown_as_merged():
-    site = summary(Poll(STATUS), "reef")["sites"]["site-a"]
+    site = json_summary(Poll(STATUS), "reef")["sites"]["site-a"]
     assert (site["tokens"], site["merged_tokens"]) == (1000, 700)
 
 
@@ -133,7 +133,7 @@ def test_json_always_has_the_keys_that_0_6_has_promised():
         sync_interval_steps bytes_up bytes_down cost changes findings warnings missing sites"""
     of_site = """state trouble process step step_s tokens merged_tokens share figures up_mbit_s
         down_mbit_s bytes_up bytes_down"""
-    known, unknown = summary(Poll(STATUS), "reef"), summary(Poll({}, "refused"), "reef")
+    known, unknown = json_summary(Poll(STATUS), "reef"), json_summary(Poll({}, "refused"), "reef")
     assert list(known) == list(unknown) == of_run.split()
     assert list(known["sites"]["site-a"]) == of_site.split()
     assert (known["merges"], unknown["merges"]) == (12, None)

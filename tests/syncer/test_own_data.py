@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from atoll.cli.headline import data_seen
+from atoll.cli.headline import data_lines
 from syncer.client import Client, begun, layout_of, serving, settings_of
 
 
@@ -33,6 +33,6 @@ def test_work_that_is_opposed_makes_the_run_count_by_shares(tmp_path: Path) -> N
             a.await_version(0, version + 1)
         status = a.http.status()
         assert "opposes" in status["counting"] and status["counting"] in status["notes"]
-        assert sum(" of its training" in line for line in data_seen(status)) == 2
+        assert sum(" of its training" in line for line in data_lines(status)) == 2
         a.close()
         b.close()

@@ -24,7 +24,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.cli.summary import summary
+from atoll.cli.summary import json_summary
 from atoll.common.observe.dashboard.history import load_history
 from atoll.common.observe.status import load_status
 from atoll.common.protocol.addresses import Address
@@ -183,7 +183,7 @@ def test_last_status_of_an_older_version_can_be_shown(tmp_path: Path, version: s
     shutil.copytree(KEPT / version / "state", tmp_path / RUN)
     blobs = blobs_of(tmp_path, RUN)
     for status in (load_status(blobs), load_history(blobs).status):
-        assert summary(Poll(status, "no syncer"), RUN)["state"] == "unknown"
+        assert json_summary(Poll(status, "no syncer"), RUN)["state"] == "unknown"
 
 
 def test_learner_ignores_a_new_setting() -> None:

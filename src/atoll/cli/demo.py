@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from atoll.cli.display import show_report
-from atoll.cli.output import JsonLines, Opens, page, print_json
+from atoll.cli.output import JsonLines, OpensDashboard, print_json, table_console
 from atoll.cli.up import show_run
 from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
@@ -29,7 +29,7 @@ def demo(
         Path | None, typer.Option("--dir", help="Run folder. Default: new, in .atoll/runs.")
     ] = None,
     as_json: JsonLines = False,
-    opens: Opens = False,
+    opens: OpensDashboard = False,
 ) -> None:
     """Train at three sites, kill one, and watch the run heal.
 
@@ -58,6 +58,6 @@ def finish(report: Report, as_json: bool) -> None:
     if as_json:
         print_json(asdict(report))
     else:
-        show_report(page(), report)
+        show_report(table_console(), report)
     if not report.is_good:
         raise typer.Exit(1)

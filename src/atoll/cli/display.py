@@ -13,8 +13,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from atoll.cli.headline import COLOURS, MAX_SITES, figures, truncated
-from atoll.cli.quantities import mega, short_duration
+from atoll.cli.headline import HEALTH_COLOURS, MAX_SITES, metric_lines, truncated
+from atoll.cli.quantities import megabytes, short_duration
 from atoll.common.observe.account import account_in
 from atoll.common.observe.held_out import HELD_OUT
 from atoll.common.observe.status import is_at_rest
@@ -129,14 +129,14 @@ def view(progress: Progress) -> Group:
     for is_bar in (False, True, False, False):
         first.add_column(no_wrap=not is_bar)  # in a narrow terminal only the bar shrinks
     first.add_row(
-        Text(state, style=COLOURS.get(state, "bold")),
+        Text(state, style=HEALTH_COLOURS.get(state, "bold")),
         ProgressBar(total=1.0, completed=progress.share, width=BAR_COLUMNS),
         "" if progress.status.get("length") == "unknown" else f"{progress.share:4.0%}",
         "  ".join(_time_and_loss(progress)),
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
     last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
-    current = [] if state == "unknown" else figures(progress.status)
+    current = [] if state == "unknown" else metric_lines(progress.status)
     lines = map(truncated, [*_site_lines(progress), *current, *last_lines])
     return Group(first, *([Text(why)] if why else []), *lines)
 
@@ -192,10 +192,10 @@ def show_report(console: Console, report: Report) -> None:
         ("faults", _faults(report)),
         ("ledger", "balanced" if report.ledger_balanced else "NOT BALANCED"),
         ("tapes", "verified" if report.verified else f"FAILED: {', '.join(report.checks_failed)}"),
-        ("bytes", f"{mega(report.bytes_up)} up, {mega(report.bytes_down)} down"),
+        ("bytes", f"{megabytes(report.bytes_up)} up, {megabytes(report.bytes_down)} down"),
         (
             "data-parallel",
-            f"{mega(report.bytes_data_parallel)} each way: {ratio:.0f} times as much",
+            f"{megabytes(report.bytes_data_parallel)} each way: {ratio:.0f} times as much",
         ),
         ("run folder", report.run_dir),
     ]

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from atoll.cli.output import AsJson, page, print_json
+from atoll.cli.output import AsJson, print_json, table_console
 from atoll.common.machine import free_disk_bytes, free_memory_bytes, nearest_existing
 from atoll.common.store import StoreError
 from atoll.common.store.places import check_store, checked_place, store_at
@@ -82,7 +82,7 @@ def doctor(
         rows = [asdict(finding) for finding in findings]
         print_json({"command": "doctor", "ok": is_ready, "findings": rows})
     else:
-        show(findings, page())
+        show(findings, table_console())
     if not is_ready:
         raise typer.Exit(1)
 

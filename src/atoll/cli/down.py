@@ -10,9 +10,9 @@ from typing import Annotated
 import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
-from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
-from atoll.cli.summary import is_over, summary
-from atoll.cli.watch import first_line
+from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
+from atoll.cli.summary import is_over, json_summary
+from atoll.cli.watch import status_line
 from atoll.common.observe.status import outcome_in
 from atoll.common.store.log.entries import checked_name
 from atoll.common.store.places import checked_place
@@ -32,7 +32,7 @@ from atoll.launcher.found_run import FoundRun, found_run
 
 
 def down(
-    run: Launched,
+    run: LaunchedRun,
     out: Annotated[
         Path | None, typer.Option(help="A new folder for the model. Default: NAME-model.")
     ] = None,
@@ -45,7 +45,7 @@ def down(
     only_stop: Annotated[
         bool, typer.Option("--only-stop", help="End the run, but fetch and delete nothing.")
     ] = False,
-    sites: Sites = None,
+    sites: SitePlaces = None,
     at: Annotated[
         str,
         typer.Option(metavar="STORE", help="Without the run's folder: its --at, if it has one."),
@@ -129,9 +129,9 @@ def _stop_with_invite(path: Path, as_json: bool) -> None:
 
 def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
     if as_json:
-        print_json(summary(poll, name))
+        print_json(json_summary(poll, name))
     elif is_over(poll):
-        print(f"{first_line(poll, name, path)}\n{next_step(path)}")
+        print(f"{status_line(poll, name, path)}\n{next_step(path)}")
     else:
         print(f"run {name!r} is stopped\n{next_step(path)}")
 

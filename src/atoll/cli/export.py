@@ -14,8 +14,8 @@ import typer
 from rich.table import Table
 
 from atoll.cli.down import launched_run
-from atoll.cli.output import AsJson, Watched, page, print_json
-from atoll.cli.quantities import mega
+from atoll.cli.output import AsJson, WatchedRun, print_json, table_console
+from atoll.cli.quantities import megabytes
 from atoll.common.store.log.reader import has_begun
 from atoll.common.store.places import address_of, copy_folder, is_bucket, store_at
 from atoll.core.settings import SettingsError
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def export(
-    run: Watched,
+    run: WatchedRun,
     out: Annotated[
         Path | None, typer.Option(help="A new folder, or a bucket such as s3://NAME/model.")
     ] = None,
@@ -155,6 +155,6 @@ def _show(run: Path, kept: dict[Kept, str], as_json: bool) -> None:
         table.add_column(heading, justify="right" if right else "left")
     for snapshot, why in kept.items():
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.written_s))
-        size = mega(snapshot.num_bytes)
+        size = megabytes(snapshot.num_bytes)
         table.add_row(str(snapshot.entry), f"{snapshot.tokens:,}", size, when, why)
-    page().print(table)
+    table_console().print(table)

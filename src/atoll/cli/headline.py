@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rich.text import Text
 
-from atoll.cli.quantities import mega, short_count, short_duration
+from atoll.cli.quantities import megabytes, short_count, short_duration
 from atoll.common.observe.account import account_in
 from atoll.common.observe.status import Status, is_at_rest, outcome_in
 from atoll.common.store.places import address_of, is_bucket
@@ -19,7 +19,7 @@ from atoll.core.workload.seats import ENOUGH
 from atoll.launcher.config.run_folder import RUNS
 from atoll.launcher.engines.calls import printable
 
-COLOURS = {
+HEALTH_COLOURS = {
     "healthy": "green",
     "finished": "green",
     "degraded": "yellow",
@@ -93,7 +93,7 @@ def summary_lines(status: Status, best: str = "") -> list[str]:
         lines.append(_kept_work(status))
     if outcome_in(status) == "complete" and status.get("is_work_divided"):
         lines.append(account.comparison(short_duration))
-    lines += data_seen(status)
+    lines += data_lines(status)
     lines.append(best and f"the best checkpoint is {best}")
     return [f"  {printable(line)}" for line in lines if line]
 
@@ -110,7 +110,7 @@ def share_merged(status: Status) -> str:
     return f"{status['share_merged']:.0%}"
 
 
-def data_seen(status: Status) -> list[str]:
+def data_lines(status: Status) -> list[str]:
     """What the models have received, and how much of each of the first data sets is merged."""
     seen = status.get("seen", {})
     all_steps = sum(site["counted"] for site in seen.values())
@@ -131,7 +131,7 @@ def data_seen(status: Status) -> list[str]:
     return [*lines, *filter(None, [status.get("bad_fit")]), *status.get("outlook", [])]
 
 
-def figures(status: Status) -> list[str]:
+def metric_lines(status: Status) -> list[str]:
     """Sites and merges, then work and traffic, in lines of up to 80 columns."""
     if "tally" not in status or is_at_rest(status):
         return []
@@ -139,7 +139,8 @@ def figures(status: Status) -> list[str]:
     expected = max(status["registered"], status.get("expected", 0))
     busy = f", {status['busy']} not training" if status.get("busy") else ""
     who = f"{status['live']} of {expected} sites live{busy}, {merges} merges"
-    what = f"{_work(status)}; {mega(counts['bytes_in'])} up, {mega(counts['bytes_out'])} down"
+    up, down = megabytes(counts["bytes_in"]), megabytes(counts["bytes_out"])
+    what = f"{_work(status)}; {up} up, {down} down"
     if status.get("cost"):
         what += f", cost {status['cost']:.2f}"
     if status["repeated_items"]:

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.cli.output import AsJson, OwnedRun, print_json
 from atoll.common.protocol.invite import INVITE, read_invite, write_invite
 from atoll.common.protocol.passes import ANYBODY, Role
 from atoll.core.settings import SettingsError
@@ -33,7 +33,7 @@ class RoleName(StrEnum):
 
 
 def invite(
-    run: OwnFolder,
+    run: OwnedRun,
     name: Annotated[str, typer.Argument(help="The site's name, or a pattern such as 'gpu-*'.")],
     role: Annotated[
         RoleName,

@@ -7,18 +7,18 @@ from typing import Annotated
 import typer
 
 from atoll.cli.down import launched_run
-from atoll.cli.output import AsJson, Launched, RunDir, Sites, print_json
+from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
 from atoll.core.settings import SettingsError
 from atoll.launcher.engines.calls import EngineError, printable
 
 
 def logs(
-    run: Launched,
+    run: LaunchedRun,
     site: Annotated[
         str, typer.Argument(help="A site's name, or `syncer`. Default: list them all.")
     ] = "",
     lines: Annotated[int, typer.Option("--lines", "-n", min=1, help="How many lines.")] = 100,
-    sites: Sites = None,
+    sites: SitePlaces = None,
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:

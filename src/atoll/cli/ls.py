@@ -10,8 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.cli import is_users_mistake
-from atoll.cli.headline import COLOURS
-from atoll.cli.output import AsJson, page, print_json
+from atoll.cli.headline import HEALTH_COLOURS
+from atoll.cli.output import AsJson, print_json, table_console
 from atoll.launcher.config.run_folder import RunFolder, folders_here
 from atoll.launcher.overview import Overview, overview_of
 from atoll.launcher.parts import at_once
@@ -27,7 +27,7 @@ def ls(as_json: AsJson = False) -> None:
     if as_json:
         print_json({"command": "ls", "runs": [_plain(run) for run in runs]})
     elif runs:
-        page().print(_table(runs))
+        table_console().print(_table(runs))
     else:
         print("there are no runs in this folder: `atoll up` starts one")
     for run in runs:
@@ -67,6 +67,6 @@ def _table(runs: list[Overview]) -> Table:
         progress = "" if run["progress"] is None else f"{run['progress']:.0%}"
         cost = f"{run['cost']:.2f}" if run["cost"] else ""
         running = [*run["running"], *(f"? ({place})" for place in run["unreachable"])]
-        state = Text(run["state"], style=COLOURS.get(run["state"], ""))
+        state = Text(run["state"], style=HEALTH_COLOURS.get(run["state"], ""))
         table.add_row(run["run"], state, progress, cost, Text(", ".join(running) or "nothing"))
     return table

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.cli.output import AsJson, OwnedRun, print_json
 from atoll.common.protocol.invite import INVITE, invite_to, text_of
 from atoll.common.store.log.identity import reserve
 from atoll.common.store.log.moving import move_run
@@ -16,7 +16,7 @@ from atoll.launcher.config.run_folder import RunFolder, invite_at
 
 
 def move(
-    run: OwnFolder,
+    run: OwnedRun,
     place: Annotated[str, typer.Argument(help="A bucket such as s3://NAME, or a shared folder.")],
     as_json: AsJson = False,
 ) -> None:

@@ -34,12 +34,12 @@ def _run_argument(text: str) -> Any:
     return typer.Argument(help=text, callback=resolve)
 
 
-OwnFolder = Annotated[Path, _run_argument("The run's name or its own folder.")]
-Operated = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
-Watched = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
-Served = Annotated[Path, _run_argument("The run's name, its folder, or its run file.")]
-Recorded = Annotated[Path, _run_argument("The run's name or folder, or a folder of recordings.")]
-Launched = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
+OwnedRun = Annotated[Path, _run_argument("The run's name or its own folder.")]
+OperatedRun = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
+WatchedRun = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
+ServedRun = Annotated[Path, _run_argument("The run's name, its folder, or its run file.")]
+RecordedRun = Annotated[Path, _run_argument("The run's name or folder, or a folder of recordings.")]
+LaunchedRun = Annotated[str, typer.Argument(help="The run's name, file or folder.")]
 WaitsForOptimizer = Annotated[
     bool,
     typer.Option(
@@ -51,15 +51,15 @@ WaitsForOptimizer = Annotated[
 RunDir = Annotated[
     Path | None, typer.Option("--dir", help="Run folder. Default: .atoll/runs/NAME.")
 ]
-Sites = Annotated[
+SitePlaces = Annotated[
     list[str] | None,
     typer.Option("--site", metavar="PLACE", help="Without the run's folder: look for it here."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, then the report.")]
-Opens = Annotated[bool, typer.Option("--open", help="Open the run's page in a browser.")]
+OpensDashboard = Annotated[bool, typer.Option("--open", help="Open the run's page in a browser.")]
 
-PAGE_COLUMNS: Final = 110
+REDIRECTED_COLUMNS: Final = 110
 
 
 def print_json(document: Mapping[str, Any]) -> None:
@@ -67,10 +67,10 @@ def print_json(document: Mapping[str, Any]) -> None:
     print(json.dumps(document, allow_nan=False), flush=True)
 
 
-def page() -> Console:
+def table_console() -> Console:
     """A console for tables. If output is redirected, it is wider than rich's default."""
     console = Console()
-    return console if console.is_terminal else Console(width=max(PAGE_COLUMNS, console.width))
+    return console if console.is_terminal else Console(width=max(REDIRECTED_COLUMNS, console.width))
 
 
 def log_to_stderr(level: str) -> None:

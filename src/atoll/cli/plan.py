@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from atoll.cli.output import AsJson, page, print_json
-from atoll.cli.quantities import count_of, short_duration
+from atoll.cli.output import AsJson, print_json, table_console
+from atoll.cli.quantities import parse_count, short_duration
 from atoll.core.ids import USUAL
 from atoll.core.method.intervals import WITH_BITS, bottleneck, shown_links
 from atoll.core.quality import ROUND_TRIALS, is_short, outlook
@@ -89,7 +89,7 @@ def plan(
         site = {
             "step_s": step_s,
             "gpus": gpus,
-            "step_tokens": count_of(step_tokens, "--step-tokens"),
+            "step_tokens": parse_count(step_tokens, "--step-tokens"),
             "up_mbit_s": up_mbit_s,
             "down_mbit_s": down_mbit_s or up_mbit_s,
             "latency_ms": latency_ms,
@@ -99,7 +99,7 @@ def plan(
             "egress_per_gb": egress,
         }
         request: dict[str, Any] = {
-            "params": count_of(params, "--params"),
+            "params": parse_count(params, "--params"),
             "pretrained": pretrained,
             "site": [site | {"name": f"site-{number}"} for number in range(1, sites + 1)],
             "syncer": {
@@ -108,7 +108,7 @@ def plan(
                 "down_mbit_s": syncer_mbit_s,
             },
             "bucket": None if bucket is None else {"egress_per_gb": bucket},
-            "tokens": count_of(tokens, "--tokens") if tokens else 0,
+            "tokens": parse_count(tokens, "--tokens") if tokens else 0,
             "steps": steps,
             "accumulation": accumulation,
         }
@@ -269,7 +269,7 @@ def _show(predicted: Prediction) -> None:
     table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
     for name, (value, why) in rows.items():
         table.add_row(name, value, why)
-    page().print(table)
+    table_console().print(table)
 
 
 def _batch(predicted: Prediction) -> tuple[str, str]:

@@ -7,7 +7,7 @@ from atoll.core.settings import SettingsError
 SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 
-def count_of(text: str, option: str) -> int:
+def parse_count(text: str, option: str) -> int:
     """Parse a positive integer. K, M, B and T mean thousand, million, billion and trillion."""
     plain = text.strip().replace("_", "")
     factor = SUFFIXES.get(plain[-1:].upper(), 1.0)
@@ -44,6 +44,6 @@ def short_duration(seconds: float) -> str:
     return f"1 day {hours} h" if days == 1 else f"{days} days {hours} h"
 
 
-def mega(num_bytes: int) -> str:
+def megabytes(num_bytes: int) -> str:
     """Format a size in megabytes, such as 12.5 MB."""
     return f"{num_bytes / 1e6:.1f} MB"

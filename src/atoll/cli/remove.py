@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, Operated, print_json
-from atoll.cli.summary import summary
-from atoll.cli.watch import first_line
+from atoll.cli.output import AsJson, OperatedRun, print_json
+from atoll.cli.summary import json_summary
+from atoll.cli.watch import status_line
 from atoll.common.protocol.invite import read_invite
 from atoll.common.watcher import UnreachableError, ask_to_retire, ask_to_revoke, history_of
 from atoll.core.settings import SettingsError
@@ -22,7 +22,7 @@ POLL_S = 0.5
 
 
 def remove(
-    run: Operated,
+    run: OperatedRun,
     sites: Annotated[
         list[str],
         typer.Argument(metavar="SITE", help="The site's name, as shown by `atoll watch`."),
@@ -55,10 +55,10 @@ def _retire(run: Path, sites: list[str], as_json: bool) -> None:
         time.sleep(POLL_S)  # the status only changes once the syncer has saved the change
         poll = watcher.poll()
     if as_json:
-        print_json(summary(poll, watcher.invite.run))
+        print_json(json_summary(poll, watcher.invite.run))
     else:
         print(f"the run no longer waits for {', '.join(sites)}")
-        print(first_line(poll, watcher.invite.run, run))
+        print(status_line(poll, watcher.invite.run, run))
 
 
 def _revoke(run: Path, names: list[str], as_json: bool) -> None:

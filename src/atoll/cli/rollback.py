@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from atoll.cli.output import AsJson, OwnFolder, print_json
+from atoll.cli.output import AsJson, OwnedRun, print_json
 from atoll.cli.quantities import short_count
 from atoll.launcher.config.run_folder import RunFolder
 
 
 def rollback(
-    run: OwnFolder,
+    run: OwnedRun,
     to: Annotated[
         int, typer.Option(metavar="N", help="Snapshot number, from `atoll export --list`.")
     ],

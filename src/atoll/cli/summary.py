@@ -107,16 +107,16 @@ def is_over(poll: Poll) -> bool:
     return is_at_rest(poll.status)
 
 
-def has_verdict(poll: Poll) -> bool:
+def is_silence_explained(poll: Poll) -> bool:
     """Whether the run's places have said why its syncer is silent."""
     return poll.status.get("health", {}).get("state") == "unknown"
 
 
-def summary(poll: Poll, name: str) -> dict[str, Any]:
+def json_summary(poll: Poll, name: str) -> dict[str, Any]:
     """A `RunSummary` in plain values."""
     status, account = poll.status, account_in(poll.status)
     health: HealthStatus = status.get("health", {})
-    if not (poll.answers or is_over(poll) or has_verdict(poll)):
+    if not (poll.answers or is_over(poll) or is_silence_explained(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
     counts, has_steps = status.get("counts", {}), bool(status.get("budget_steps"))
     is_known = status.get("length") != "unknown"

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from atoll.cli.headline import headline, next_step, summary_lines
-from atoll.cli.output import Served, log_to_stderr
+from atoll.cli.output import ServedRun, log_to_stderr
 from atoll.common.observe.status import Status, is_at_rest, load_status
 from atoll.common.protocol import site
 from atoll.common.protocol.addresses import parse_address, refuse_plain_listener
@@ -27,7 +27,7 @@ from atoll.syncer.standby import SILENCE_S
 
 
 def syncer(
-    run_file: Served,
+    run_file: ServedRun,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="The run's folder. Default: the run file's folder.")
     ] = None,

@@ -23,7 +23,7 @@ import typer
 from atoll.cli.display import RunDisplay
 from atoll.cli.down import take_down, warn
 from atoll.cli.headline import headline, summary_lines
-from atoll.cli.output import JsonLines, Opens, RunDir, WaitsForOptimizer, print_json
+from atoll.cli.output import JsonLines, OpensDashboard, RunDir, WaitsForOptimizer, print_json
 from atoll.common.observe.status import is_at_rest, outcome_in
 from atoll.core import problems
 from atoll.core.explain import Audience, explain
@@ -138,7 +138,7 @@ def up(
         typer.Option("--reinvite", metavar="SITE", help="Take back a site that was revoked."),
     ] = None,
     as_json: JsonLines = False,
-    opens: Opens = False,
+    opens: OpensDashboard = False,
 ) -> None:
     """Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.
 
@@ -175,7 +175,7 @@ def up(
             "launch": {key: value for key, value in launch.items() if value},
         }
         folder = RunFolder(directory) if directory else folder_named(name)
-        text = _file_of(tables, sites, gpus, name, folder)
+        text = _run_file_text(tables, sites, gpus, name, folder)
         file = sites_in(tomllib.loads(text))
     elif sites or len(words or ()) != 1:
         raise SettingsError(
@@ -388,7 +388,7 @@ def _job_table(corrections: list[str]) -> dict[str, int | str]:
     return table
 
 
-def _file_of(
+def _run_file_text(
     tables: dict[str, Any], sites: list[str], gpus: str, run: str, folder: RunFolder
 ) -> str:
     """The run file that says the same as these options."""

@@ -7,12 +7,12 @@ from dataclasses import asdict
 import typer
 from rich.table import Table
 
-from atoll.cli.output import AsJson, Recorded, page, print_json
+from atoll.cli.output import AsJson, RecordedRun, print_json, table_console
 from atoll.common.observe.tape import verify as verifier
 
 
 def verify(
-    run_dir: Recorded,
+    run_dir: RecordedRun,
     as_json: AsJson = False,
 ) -> None:
     """Check a run's recordings for wrong decisions and double-counted work.
@@ -31,7 +31,7 @@ def verify(
 
 
 def _show(report: verifier.VerifyReport) -> None:
-    console = page()
+    console = table_console()
     table = Table(title=f"recordings of {', '.join(report.parties)}", title_justify="left")
     for heading in ("", "check", "what must hold", "found"):
         table.add_column(heading)

@@ -19,17 +19,17 @@ from rich.table import Table
 from rich.text import Text
 
 from atoll.cli.headline import (
-    COLOURS,
+    HEALTH_COLOURS,
     as_argument,
-    figures,
     headline_parts,
+    metric_lines,
     next_step,
     summary_lines,
     truncated,
 )
-from atoll.cli.output import Opens, Watched, print_json
+from atoll.cli.output import OpensDashboard, WatchedRun, print_json
 from atoll.cli.quantities import short_duration
-from atoll.cli.summary import has_verdict, is_over, summary
+from atoll.cli.summary import is_over, is_silence_explained, json_summary
 from atoll.common.observe.account import account_in
 from atoll.common.observe.dashboard import saved
 from atoll.common.observe.status import Status, worded_for
@@ -44,7 +44,7 @@ FILE_COLUMNS = 200
 
 
 def watch(
-    run: Watched,
+    run: WatchedRun,
     once: Annotated[
         bool,
         typer.Option("--once", help="Check once. Exit code 1: no syncer, but the run isn't over."),
@@ -53,7 +53,7 @@ def watch(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print a line of JSON per update.")
     ] = False,
-    opens: Opens = False,
+    opens: OpensDashboard = False,
     save: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Save the page as one HTML file, and exit.")
     ] = None,
@@ -81,7 +81,7 @@ def watch(
 def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool) -> None:
     if as_json:
         for poll in polls:
-            print_json(summary(poll, name))
+            print_json(json_summary(poll, name))
     elif once:
         poll = next(polls)
         Console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(view(poll, name, run))
@@ -94,7 +94,7 @@ def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool
         for poll in polls:
             state = (poll.answers, poll.status.get("health", {}).get("state"))
             if state != before:
-                print(first_line(poll, name, run), flush=True)
+                print(status_line(poll, name, run), flush=True)
                 before = state
     if not (poll.answers or is_over(poll)):  # only with --once
         raise typer.Exit(1)
@@ -132,15 +132,15 @@ def open_dashboard(watcher: Watcher, run: Path) -> None:
         print(f"can't open a browser here; the page is at {address}", file=sys.stderr)
 
 
-def first_line(poll: Poll, name: str, run: Path) -> str:
+def status_line(poll: Poll, name: str, run: Path) -> str:
     """The headline, or why the syncer doesn't answer. `run` is the path that the user passed."""
     return ": ".join(filter(None, _state_and_why(poll, name, run)))
 
 
 def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
-    """The two parts of `first_line`. The second may be empty."""
+    """The two parts of `status_line`. The second may be empty."""
     unknown = f"run '{name}' unknown"
-    if poll.answers or is_over(poll) or (has_verdict(poll) and not poll.is_store_at_fault):
+    if poll.answers or is_over(poll) or (is_silence_explained(poll) and not poll.is_store_at_fault):
         status = worded_for(poll.status, Audience("run", run=as_argument(run)))
         state, why = headline_parts(status)
         return f"run '{name}' {state}", why
@@ -155,13 +155,13 @@ def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
 
 def view(poll: Poll, name: str, run: Path) -> Group:
     """What the terminal shows."""
-    style = COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
+    style = HEALTH_COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
     first, why = _state_and_why(poll, name, run)
     parts: list[Text | Table] = [Text(first, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    if "tally" in poll.status and not (is_over(poll) or has_verdict(poll)):
-        parts += [truncated(line) for line in figures(poll.status)]
+    if "tally" in poll.status and not (is_over(poll) or is_silence_explained(poll)):
+        parts += [truncated(line) for line in metric_lines(poll.status)]
         parts.append(_learners(poll.status))
     return Group(*parts)
 
