@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LM
 
 from atoll.common.watcher import fetch_status
 from atoll.launcher.config.run_folder import RUNS, invite_at
-from atoll.launcher.earlier_model import note_in
+from atoll.launcher.earlier_model import read_note
 from harness import call, parser_of, write_results
 from own_data.tasks import definitions
 
@@ -72,7 +72,7 @@ def train(work: Path, case: str, has_break: bool) -> tuple[Path, float]:
             while fetch_status(invite_at(work / RUNS / name))["share_done"] < BREAK_AT:
                 time.sleep(0.2)
             call(f"atoll down {name} --out {name}-break", work)
-            share_done = note_in(work / f"{name}-break").share_done
+            share_done = read_note(work / f"{name}-break").share_done
         call(f"atoll up {name}.toml" + (" --continue" if has_break else ""), work)
     finally:
         call(f"atoll down {name}", work)

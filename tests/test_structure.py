@@ -103,7 +103,7 @@ READERS_OF_FOREIGN_TEXT = {
     "launcher/engines/k8s.py": "the output of kubectl",
     "launcher/engines/shell.py": "the output of ssh",
     "launcher/engines/sky.py": "the output of sky",
-    "launcher/site_news.py": "a command's log, from which it picks the lines to show",
+    "launcher/log_excerpts.py": "a command's log, from which it picks the lines to show",
     "learner/distributed/ranks.py": "the errors of torch.distributed",
     "syncer/merger/on_ray.py": "the errors of Ray",
     "demo/device_trial.py": "the errors of torch",

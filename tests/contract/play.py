@@ -15,7 +15,7 @@ from atoll.core.received import NOTHING, Received
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.causes import causes_of
 from atoll.launcher.config.sites import SYNCER, SiteTable
-from atoll.launcher.core import EXIT_CODES, Answers, Fail, LaunchCore, ToPart
+from atoll.launcher.core import EXIT_CODES, Fail, LaunchCore, Observation, PartAction
 from atoll.launcher.node.part import Part, PartState
 from atoll.simulator.network import SiteSpec
 from atoll.simulator.payload import Payload
@@ -160,14 +160,14 @@ class JobWorld(World):
             for action in core.handle(self._look(core)):
                 if isinstance(action, Fail):
                     return MISTAKE
-                if isinstance(action, ToPart):
+                if isinstance(action, PartAction):
                     self._carry_out(action)
         return EXIT_CODES[core.outcome]
 
     def _start_sites(self, core: LaunchCore) -> None:
         has_own_data = len({self.sites[name].plan.job.data.source for name in self.listed}) > 1
         due = core.due()
-        for action in core.unheard_ends(due):
+        for action in core.unreported_finishes(due):
             self._carry_out(action)
         if due or core.is_suspended:
             self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
@@ -186,14 +186,14 @@ class JobWorld(World):
         core.await_sites(self.clock.now_s)
         core.stage, core.starting = "following", {}  # or a site that is lost at once ends `up`
 
-    def _look(self, core: LaunchCore) -> Answers:
+    def _look(self, core: LaunchCore) -> Observation:
         states = {name: self.sites[name].state for name in core.sites}
         states[SYNCER] = PartState("running", SYNCER_PART.stamp)
         if self.syncer.alive:
-            return Answers(self.clock.now_s, self.status(), "", {"here": states})
-        return Answers(self.clock.now_s, core.status, "no answer", {"here": states})
+            return Observation(self.clock.now_s, self.status(), "", {"here": states})
+        return Observation(self.clock.now_s, core.status, "no answer", {"here": states})
 
-    def _carry_out(self, action: ToPart) -> None:
+    def _carry_out(self, action: PartAction) -> None:
         site = self.sites[action.name]
         if action.verb == "stop":
             site.lose()

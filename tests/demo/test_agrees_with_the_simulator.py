@@ -23,8 +23,8 @@ import pytest
 from atoll.demo.file import DemoFile, parse_demo
 from atoll.demo.trainer.model import build_model
 from atoll.launcher.config.run_folder import RunFolder
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
-from atoll.launcher.wanted import Wanted
 from atoll.simulator.network import Link, SiteSpec
 from atoll.simulator.payload import Payload
 from atoll.simulator.wire import body_sizes
@@ -70,7 +70,7 @@ def real(run_file: DemoFile, directory: Path) -> Story:
     """Do the run with real processes. The sites share the upload of version 0, and may send parts
     of it twice. So uploads count from the first merges on.
     """
-    launch = Launch(Wanted(run_file.sites(RunFolder(directory)), RunFolder(directory)))
+    launch = Launch(LaunchRequest(run_file.sites(RunFolder(directory)), RunFolder(directory)))
     until_s = time.monotonic() + LIMIT_S
     early = None
     with closing(launch.run()) as looks:

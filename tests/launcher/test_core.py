@@ -15,15 +15,15 @@ from atoll.launcher.core import (
     EXIT_CODES,
     SILENT_S,
     Action,
-    Answers,
     Fail,
     LaunchCore,
+    Observation,
+    PartAction,
     Show,
-    ToPart,
 )
+from atoll.launcher.health import STALE_S
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.node.state import NodeState
-from atoll.launcher.verdict import OLD_S
 
 RUNNING = PartState("running", node=NodeState("running", has_stepped=True))
 LOADING = PartState("running", node=NodeState("starting"))
@@ -52,7 +52,7 @@ class Up:
         why_silent = "" if status else "refused"
         self.silent_s = 0.0 if status else self.silent_s + after_s
         status = status or {}
-        seen = Answers(self.now_s, status, why_silent, answers, errors, self.silent_s)
+        seen = Observation(self.now_s, status, why_silent, answers, errors, self.silent_s)
         return self.core.handle(seen)
 
 
@@ -84,7 +84,7 @@ def test_syncer_may_take_long_to_start_but_not_to_answer() -> None:
 
 def test_sites_are_awaited_until_they_step_or_are_queued() -> None:
     up = Up("sites")
-    assert up.see(1, status("training", "a"), b=LOADING)[-1] == ToPart("show_start", "b")
+    assert up.see(1, status("training", "a"), b=LOADING)[-1] == PartAction("show_start", "b")
     actions = up.see(1, status("training", "a", changes=["rate"]), b=PartState("waiting"))
     assert up.core.stage == "following"
     assert isinstance(actions[-1], Show) and actions[-1].lines == "rate"
@@ -105,7 +105,7 @@ def test_site_that_cannot_start_ends_the_command(state: PartState) -> None:
 def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on() -> None:
     up = Up("following")
     actions = up.see(1, status(), b=FAILED)
-    assert actions == [ToPart("show_failure", "b"), ToPart("give_up", "b")]
+    assert actions == [PartAction("show_failure", "b"), PartAction("give_up", "b")]
     assert up.see(1, status()) == []
 
 
@@ -129,7 +129,7 @@ def test_every_crash_is_shown() -> None:
     up = Up("following")
     for num_crashes in (1, 2):
         state = PartState("running", node=NodeState("restarting", num_crashes=num_crashes))
-        assert up.see(1, status(), b=state) == [ToPart("show_crash", "b")]
+        assert up.see(1, status(), b=state) == [PartAction("show_crash", "b")]
         assert up.see(1, status()) == []
 
 
@@ -137,7 +137,7 @@ def test_end_is_judged_by_a_status_that_is_newer_than_the_last_sites_end() -> No
     up = Up("following")
     assert up.see(1, status(), a=OVER, b=PartState("stopped")) == []
     assert up.core.places_to_ask(up.now_s, {"here": 60.0}) == ["here"]
-    assert up.see(1, status("ended")) == [ToPart("show_results", "a")]
+    assert up.see(1, status("ended")) == [PartAction("show_results", "a")]
     assert up.core.stage == "over"
 
 
@@ -176,7 +176,7 @@ def test_complete_run_is_an_error_if_every_command_has_failed() -> None:
 def test_syncer_is_told_of_a_loop_that_has_ended_while_it_was_away() -> None:
     up = Up("following")
     done = PartState("over", node=NodeState("running", has_stepped=True, finished_steps=9))
-    assert up.see(1, status(finished=["b"]), a=done, b=done) == [ToPart("finish", "a")]
+    assert up.see(1, status(finished=["b"]), a=done, b=done) == [PartAction("finish", "a")]
     assert up.see(1, status(finished=["a", "b"])) == [] and up.core.stage == "following"
 
 
@@ -195,7 +195,7 @@ def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued()
     core.states["b"] = core.states["b"]._replace(phase="waiting")
     core.status = status("training")
     assert core.due() == []
-    assert core.unheard_ends([core.parts["a"]]) == [ToPart("finish", "a")]
+    assert core.unreported_finishes([core.parts["a"]]) == [PartAction("finish", "a")]
     core.status = status("suspended")
     assert core.due() == [core.parts["a"]]
 
@@ -215,7 +215,7 @@ def test_late_site_is_stopped_after_the_end_but_not_because_of_old_news() -> Non
     up.silent = {"ssh://box"}
     assert up.see(1, status("ended")) == []
     up.silent = set()
-    assert up.see(1, status("ended")) == [ToPart("stop", "b")]
+    assert up.see(1, status("ended")) == [PartAction("stop", "b")]
 
 
 def test_silent_place_is_awaited_until_the_run_has_ended() -> None:
@@ -224,14 +224,14 @@ def test_silent_place_is_awaited_until_the_run_has_ended() -> None:
     assert up.see(1, status(), a=OVER) == []
     assert [type(action) for action in up.see(SILENT_S + 1, status())] == [Show]
     assert up.see(1, status()) == up.see(1, status("ended")) == []
-    assert up.see(1, status("ended")) == [ToPart("show_results", "a")]
+    assert up.see(1, status("ended")) == [PartAction("show_results", "a")]
 
 
 def test_run_whose_syncers_machine_is_gone_is_unknown_until_the_other_sites_have_ended() -> None:
     up = Up("following")
     up.see(1, status())
     up.silent = {"here"}
-    up.see(OLD_S + 1)
+    up.see(STALE_S + 1)
     assert up.core.status["health"]["state"] == "unknown"
     assert not any(isinstance(action, Fail) for action in up.see(SILENT_S + 1))
     assert isinstance(up.see(1, b=FAILED)[-1], Fail)

@@ -15,7 +15,7 @@ from atoll.launcher.earlier_model import (
     STARTED_ANEW,
     last_fetched,
     leave_note,
-    note_new_start,
+    record_new_start,
 )
 from atoll.launcher.model.parameters import Parameters
 from launcher.model.test_site_copy import LAYOUT
@@ -58,7 +58,7 @@ def test_older_model_only_stands_in_if_the_user_says_so() -> None:
 
 
 def test_model_of_an_earlier_experiment_only_stands_in_if_the_user_says_so() -> None:
-    note_new_start("reef")
+    record_new_start("reef")
     assert last_fetched("kelp") == Path("other")
     with pytest.raises(SettingsError, match=f"delete reef-output-2/{STARTED_ANEW}"):
         last_fetched("reef")

@@ -10,14 +10,14 @@ import pytest
 
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
-from atoll.launcher.core import ToPart
+from atoll.launcher.core import PartAction
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.model_search import ModelSearch, _SavedCopy
 from atoll.launcher.node.part import Part
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
-from atoll.launcher.wanted import Wanted
 
 ON = "ssh://box"
 
@@ -30,10 +30,10 @@ def test_site_that_cannot_be_stopped_does_not_fail_a_finished_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = sites_in({"run": {"run": "reef"}, "site": [{"name": "box", "on": ON, "command": "a"}]})
-    launch = Launch(Wanted(file, RunFolder(tmp_path)))
+    launch = Launch(LaunchRequest(file, RunFolder(tmp_path)))
     launch.core.parts["box"] = Part("reef", file.sites[0])
     monkeypatch.setattr(Ssh, "stop", refuse)
-    launch._carry_out(ToPart("stop", "box"))
+    launch._carry_out(PartAction("stop", "box"))
     assert [incident.name for incident in launch.progress.incidents] == ["box"]
 
 

@@ -20,7 +20,7 @@ from atoll.launcher.engines import Engine, engine_at
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import COPY_NOTES, Part
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
-from atoll.launcher.work import pack_work
+from atoll.launcher.working_folder import pack_working_folder
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="sites have GNU's tools")
 LARGE = "x" * 1000
@@ -40,7 +40,7 @@ def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Engine:
 
 def prepare(engine: Engine, name: str, setup: str = SETUP, folder: str = "") -> None:
     part = Part("reef", SiteTable(name, setup=setup, folder=folder), atoll=("true",))
-    engine.prepare(part, pack_work(Path.cwd()).packed)
+    engine.prepare(part, pack_working_folder(Path.cwd()).packed)
 
 
 def train(engine: Engine, name: str, files: dict[str, str], folder: str = "") -> None:

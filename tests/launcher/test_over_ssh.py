@@ -23,7 +23,7 @@ from atoll.launcher.config.run_folder import RunFolder, folders_here, free_port
 from atoll.launcher.engines import engine_at
 from atoll.launcher.node.part import SshTunnel
 from atoll.launcher.node.tunnel import Forward, tunnel_commands
-from atoll.launcher.overview import looking_at
+from atoll.launcher.overview import monitoring
 from atoll.learner.distributed.saved_shard import EVERY_S
 from cli.served import command
 from common.links.http_proxy import http_proxy
@@ -228,11 +228,11 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
     assert last["sites"]["b"]["process"] == after["sites"]["b"]["process"]
 
     # The syncer exits after `ls` or `watch` has seen it running, but before they have reached it.
-    with looking_at(*folders_here()) as onlooker:
-        run = onlooker.run
+    with monitoring(*folders_here()) as monitor:
+        run = monitor.run
         assert command("down", "reef", "--only-stop") == 0
         until(lambda: not run.state_now("syncer", run.syncer_on).is_active, "the syncer's exit", 60)
-        assert onlooker.poll().status["health"]["state"] == "incomplete"
+        assert monitor.poll().status["health"]["state"] == "incomplete"
     assert command("down", "reef") == 0
 
 
@@ -254,7 +254,7 @@ def test_ctrl_c_during_a_move_loses_nothing(
         "atoll.launcher.model.export.write_verified",
         "atoll.launcher.config.run_folder.delete_own",
         "atoll.launcher.config.run_folder.RunFolder.admit",
-        "atoll.launcher.sent_model._upload",
+        "atoll.launcher.model_upload._upload",
     ):
         with patch(inside, side_effect=KeyboardInterrupt):
             assert command(*moves) == 130

@@ -19,14 +19,14 @@ from safetensors.torch import load_file, save_file
 from atoll.common.observe.status import load_status
 from atoll.common.protocol.invite import Invite
 from atoll.common.watcher import ask_to_stop, fetch_status
-from atoll.launcher import sent_model
+from atoll.launcher import model_upload
 from atoll.launcher.config.run_folder import RunFolder, free_port, invite_at
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.engines.here import Here
 from atoll.launcher.model import export
+from atoll.launcher.model_upload import send_model
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
-from atoll.launcher.sent_model import send_model
 from cli.served import LIMIT_S, command
 from docs.test_pages import blocks
 from engines.user import TRAIN
@@ -271,7 +271,7 @@ def test_run_that_was_taken_down_goes_on_from_its_model(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(sent_model, "send_model", send_through_a_bad_day)
+        patch.setattr(model_upload, "send_model", send_through_a_bad_day)
         assert command(*again) == 130
     assert command(*again) == 0
     assert command("down", "reef") == 0

@@ -24,7 +24,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from atoll.launcher.package import brought_for
+from atoll.launcher.atoll_package import brought_for
 from scenarios.ssh_boxes import SSHD, SSHD_CONFIG, new_key, require_sshd
 from syncer.client import until
 

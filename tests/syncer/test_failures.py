@@ -34,8 +34,8 @@ from atoll.demo.file import parse_demo
 from atoll.launcher.config.run_folder import RunFolder, free_port
 from atoll.launcher.node.part import Part
 from atoll.launcher.progress import Progress
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
-from atoll.launcher.wanted import Wanted
 from leftovers import processes_of
 from syncer.real_run import RUN, SRC
 
@@ -135,7 +135,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
             invite = replace(invite, addresses=(Address("127.0.0.1", port),))
         return msgspec.structs.replace(part, invite=text_of(invite).decode())
 
-    launch = Launch(Wanted(file.sites(folder), folder, adapt=adapt))
+    launch = Launch(LaunchRequest(file.sites(folder), folder, adapt=adapt))
     made = Story(launch, looks := launch.run(), link, orders)
     try:
         made.wait("both sites", lambda: made.status and min(made.life(A), made.life(B)) > 0)
@@ -249,8 +249,8 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "common/observe/dashboard/history.py": "shown: when something happened",
         "common/watcher.py": "shown: whether a syncer still writes; by its changes, too",
         "launcher/earlier_model.py": "orders the models that one machine has fetched",
-        "launcher/verdict.py": "shown: when a run was last heard of",
-        "launcher/wanted.py": "what the machines cost between a run and its continuation",
+        "launcher/health.py": "shown: when a run was last heard of",
+        "launcher/request.py": "what the machines cost between a run and its continuation",
         "launcher/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",
         "syncer/driver.py": "shown: when each phase began",

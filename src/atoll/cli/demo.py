@@ -17,8 +17,8 @@ from atoll.demo.file import read_demo_file
 from atoll.demo.report import Report
 from atoll.demo.session import Session
 from atoll.launcher.config.run_folder import RUNS, RunFolder
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
-from atoll.launcher.wanted import Wanted
 
 
 def demo(
@@ -39,7 +39,7 @@ def demo(
     settings = read_demo_file(file or Path(str(resources.files("atoll.demo") / "demo.toml")))
     name = f"{settings.syncer.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     folder = RunFolder(directory or RUNS / name)
-    session = Session(settings, Launch(Wanted(settings.sites(folder), folder)), _kill_one)
+    session = Session(settings, Launch(LaunchRequest(settings.sites(folder), folder)), _kill_one)
     show_run(session.run(), as_json, session.launch if opens else None)
     finish(session.report(), as_json)
 

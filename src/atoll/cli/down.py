@@ -26,7 +26,7 @@ from atoll.launcher.config.run_folder import (
     watcher_at,
 )
 from atoll.launcher.config.sites import HERE, read_sites
-from atoll.launcher.down import Teardown, WantedExport, end_and_wait
+from atoll.launcher.down import ExportOptions, Teardown, end_and_wait
 from atoll.launcher.engines import engine_at
 from atoll.launcher.found_run import FoundRun, found_run
 
@@ -63,8 +63,8 @@ def down(
 
     With --only-stop, an operator's invite will do in place of the run.
     """
-    wanted = WantedExport(out, base, partial, fp32)
-    if only_stop and (discard or wanted != WantedExport()):
+    options = ExportOptions(out, base, partial, fp32)
+    if only_stop and (discard or options != ExportOptions()):
         raise SettingsError("--only-stop fetches and deletes nothing: remove the other options")
     if Path(run).suffix == ".invite" and Path(run).is_file():
         if not only_stop:
@@ -75,7 +75,7 @@ def down(
         if only_stop:
             _stop(found, as_json)
         else:
-            take_down(found, wanted, discard, as_json)
+            take_down(found, options, discard, as_json)
 
 
 def launched_run(
@@ -136,13 +136,13 @@ def _print_end(poll: Poll, name: str, path: Path, as_json: bool) -> None:
         print(f"run {name!r} is stopped\n{next_step(path)}")
 
 
-def take_down(found: FoundRun, wanted: WantedExport, discards: bool, as_json: bool) -> None:
+def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: bool) -> None:
     """End, fetch and delete a run. Exits with 1 if anything is left to do."""
     with found.folder.locked():
         teardown = Teardown(found, say=warn)
-        if wanted.out is not None:
-            teardown.check_out(wanted.out)
-        teardown.end(wanted, discards)
+        if options.out is not None:
+            teardown.check_out(options.out)
+        teardown.end(options, discards)
     used = dict.fromkeys([*(on for on, parts in found.found.items() if parts), *teardown.left_off])
     rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
     if as_json:

@@ -14,7 +14,7 @@ from atoll.cli.headline import HEALTH_COLOURS
 from atoll.cli.output import AsJson, print_json, table_console
 from atoll.launcher.config.run_folder import RunFolder, folders_here
 from atoll.launcher.overview import Overview, overview_of
-from atoll.launcher.parts import at_once
+from atoll.launcher.parts import in_parallel
 
 
 def ls(as_json: AsJson = False) -> None:
@@ -23,7 +23,7 @@ def ls(as_json: AsJson = False) -> None:
     This asks each run's machines. If one doesn't answer, the exit code is 1. A run that is "off"
     isn't finished, and nothing of it is running.
     """
-    runs = at_once(_overview_or_error, folders_here())
+    runs = in_parallel(_overview_or_error, folders_here())
     if as_json:
         print_json({"command": "ls", "runs": [_plain(run) for run in runs]})
     elif runs:

@@ -38,19 +38,19 @@ from atoll.launcher.config.run_folder import (
 )
 from atoll.launcher.config.sites import HERE, SitesFile, read_sites, sites_in
 from atoll.launcher.core import EXIT_CODES
-from atoll.launcher.down import WantedExport
-from atoll.launcher.earlier_model import NOTE, last_fetched, note_new_start
+from atoll.launcher.down import ExportOptions
+from atoll.launcher.earlier_model import NOTE, last_fetched, record_new_start
 from atoll.launcher.engines import kind_of
 from atoll.launcher.experiment import experiment_of, saved_experiment
 from atoll.launcher.found_run import found_run
-from atoll.launcher.outputs import numbered
+from atoll.launcher.health import REPEAT, best_checkpoint
+from atoll.launcher.outputs import numbered_paths
 from atoll.launcher.parts import Places
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.progress import Progress
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError
-from atoll.launcher.survey import Survey
 from atoll.launcher.up import Launch
-from atoll.launcher.verdict import REPEAT, best_checkpoint
-from atoll.launcher.wanted import Wanted
 
 MOST_CHANGES = 5
 """How many changes of an experiment are named."""
@@ -192,7 +192,7 @@ def up(
         file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
         folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
     if only_print:
-        rendered = Wanted(file, folder).render()
+        rendered = LaunchRequest(file, folder).render()
         if sites:
             print(f"# ======== the run file\n{text}")
         print(rendered)
@@ -207,18 +207,18 @@ def up(
             experiment = msgspec.structs.replace(experiment, files=earlier.files)
     if is_new and folder.invite.exists():
         _take_down_earlier(file, folder, as_json)
-    wanted = Wanted(file, folder, text, detach, experiment=experiment, repeat=repeat)
-    wanted = replace(wanted, reinvited=reinvited or (), may_lose_log=may_lose_log)
+    request = LaunchRequest(file, folder, text, detach, experiment=experiment, repeat=repeat)
+    request = replace(request, reinvited=reinvited or (), may_lose_log=may_lose_log)
     has_folder = bool(folder.run_ids)
     model = _fetched_model(file.name) if continues and not has_folder else None
     if not (has_folder or continues):
-        note_new_start(file.name)
-    launched = Launch(replace(wanted, earlier_model=model, continues=continues and has_folder))
+        record_new_start(file.name)
+    launched = Launch(replace(request, earlier_model=model, continues=continues and has_folder))
     try:
         _show(launched, as_json, opens)
     except LogLostError as error:
         _confirm_rescue(error)
-        launched = Launch(replace(launched.wanted, may_lose_log=True))
+        launched = Launch(replace(launched.request, may_lose_log=True))
         _show(launched, as_json, opens)
     core = launched.core
     outcome = core.outcome or outcome_in(core.status)
@@ -244,7 +244,7 @@ def _show(launched: Launch, as_json: bool, opens: bool) -> None:
 
 
 def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> None:
-    file, status = launched.wanted.file, launched.progress.status
+    file, status = launched.request.file, launched.progress.status
     if as_json:
         states = {name: state.phase for name, state in launched.core.states.items()}
         result = {
@@ -257,7 +257,7 @@ def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> N
         print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
     elif outcome == "suspended":
         problem = problems.RunSuspended(f"no site is left. See `atoll logs {file.name} SITE`")
-        why = f"is suspended: {explain(problem, Audience('up', launched.wanted.repeat))}"
+        why = f"is suspended: {explain(problem, Audience('up', launched.request.repeat))}"
         if is_at_rest(status):
             why = headline(status)
         print(f"run {file.name!r} {why}")
@@ -341,11 +341,11 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
     if other != file.name:
         raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
     with closing(Places(file.name, folder)) as places:
-        survey = Survey(places, folder)
+        survey = PlaceSurvey(places, folder)
         survey.ask(on for _, on in survey.recorded)
         survey.give_up_silent(file)
     with found_run(file.name, folder, [], "") as found:
-        take_down(found, WantedExport(), discards=False, as_json=as_json)
+        take_down(found, ExportOptions(), discards=False, as_json=as_json)
 
 
 def _fetched_model(name: str) -> Path | None:
@@ -363,7 +363,7 @@ def _fetched_model(name: str) -> Path | None:
 
 def _fetched_run_file(name: str) -> Path | None:
     """The copy that `atoll down` has saved last."""
-    outputs = takewhile(Path.exists, numbered(f"{name}-output"))
+    outputs = takewhile(Path.exists, numbered_paths(f"{name}-output"))
     copies = [folder / run_file_name(name) for folder in outputs]
     return next((path for path in reversed(copies) if path.exists()), None)
 
@@ -374,7 +374,7 @@ def _down(launched: Launch) -> str:
 
 
 def _next(launched: Launch) -> str:
-    repeat = launched.wanted.repeat
+    repeat = launched.request.repeat
     return f"{repeat} to see it again. To fetch the model and clean up: {_down(launched)}"
 
 
@@ -397,7 +397,7 @@ def _run_file_text(
     for on, _ in given:
         kind_of(on)  # a mistake in it would otherwise show as one in the site's name
     with closing(Places(run, folder)) as places:
-        names = Survey(places, folder).names_for(given)
+        names = PlaceSurvey(places, folder).names_for(given)
     for name, (on, args) in zip(names, given, strict=True):
         table = {"name": name, "on": on, "args": args, "gpus": gpus}
         text += f"\n[[site]]\n{tomli_w.dumps({key: table[key] for key in table if table[key]})}"

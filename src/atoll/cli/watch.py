@@ -37,7 +37,7 @@ from atoll.common.watcher import Poll, Watcher, dashboard_address, history_of
 from atoll.core.explain import Audience
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, watcher_at
-from atoll.launcher.overview import looking_at
+from atoll.launcher.overview import monitoring
 
 STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 FILE_COLUMNS = 200
@@ -64,8 +64,8 @@ def watch(
     """
     with ExitStack() as stack:
         if RunFolder(run).places.exists():
-            onlooker = stack.enter_context(looking_at(RunFolder(run)))
-            ask, first, watcher = onlooker.poll, onlooker.poll(), onlooker.watcher
+            monitor = stack.enter_context(monitoring(RunFolder(run)))
+            ask, first, watcher = monitor.poll, monitor.poll(), monitor.watcher
         else:
             watcher = watcher_at(run)
             ask, first = watcher.poll, watcher.poll()

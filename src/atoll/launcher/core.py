@@ -30,8 +30,8 @@ from atoll.core.states import FINISHING, TRAINING, Outcome
 from atoll.core.workload.changes import HEADING
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines import USE_BUCKET
+from atoll.launcher.health import REPEAT, STALE_S, UNKNOWN, with_restarts_noted, with_unknown_health
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.verdict import OLD_S, REPEAT, UNKNOWN, as_unknown, with_mending
 
 POLL_S = 0.25
 CALM = 5
@@ -52,7 +52,7 @@ NOT_THERE = PartState("stopped")
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class Observation:
     """The answers of the syncer and of some places."""
 
     now_s: float
@@ -84,7 +84,7 @@ class Fail:
 
 
 @dataclass(frozen=True, slots=True)
-class ToPart:
+class PartAction:
     """Show something from a part's log, or tell its engine or the syncer about it."""
 
     verb: Literal[
@@ -93,7 +93,7 @@ class ToPart:
     name: str
 
 
-Action = Show | Fail | ToPart
+Action = Show | Fail | PartAction
 
 
 @dataclass(slots=True)
@@ -194,9 +194,11 @@ class LaunchCore:
             return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_going)
         return state.is_active or state.phase == "over"
 
-    def unheard_ends(self, due: Collection[Part]) -> list[ToPart]:
+    def unreported_finishes(self, due: Collection[Part]) -> list[PartAction]:
         """The syncer has to hear of a finished loop before a restart makes its site forget it."""
-        return [ToPart("finish", name) for name in self._same(due) if self._is_end_unheard(name)]
+        return [
+            PartAction("finish", name) for name in self._same(due) if self._is_end_unheard(name)
+        ]
 
     def needed(self, due: Collection[Part]) -> list[Part]:
         """Without the finished sites that the syncer has decided to leave alone (`loops.spare`)."""
@@ -231,16 +233,16 @@ class LaunchCore:
             or now_s >= self._asked_s.get(on, -math.inf) + calm * pause_s
         ]
 
-    def handle(self, seen: Answers) -> list[Action]:
+    def handle(self, seen: Observation) -> list[Action]:
         """Take in what was seen, and return what to do."""
         before = dict(self.states)
         actions = [*self._take_states(seen)]
         # A syncer that is starting may have left the status of an earlier end.
         if self.stage != "syncer" or not seen.why_silent or self.has_ended:
             actions += self._take_status(seen.status)
-            if seen.silent_s > OLD_S and not self.has_ended:
+            if seen.silent_s > STALE_S and not self.has_ended:
                 on = self.parts[SYNCER].table.on
-                self.status = as_unknown(self.status, self.answering, on, self.repeat)
+                self.status = with_unknown_health(self.status, self.answering, on, self.repeat)
         answered = [name for name, part in self.parts.items() if part.table.on in seen.states]
         if self.stage == "syncer":
             return [*actions, *self._await_syncer(seen, SYNCER in answered)]
@@ -257,7 +259,7 @@ class LaunchCore:
         """The syncer can't know that we are starting a site again, or that a command outlives its
         loop. It would report an outage.
         """
-        status = with_mending(status, self.answering, self.repeat)
+        status = with_restarts_noted(status, self.answering, self.repeat)
         missing = set(status.get("missing", ()))
         is_our_doing = bool(missing) and missing.issubset(self.starting)
         have_loops_ended = {*self.sites} <= {*status.get("finished", ())}
@@ -283,7 +285,7 @@ class LaunchCore:
                     yield Show(name, what)
             self.last_event_at = max(self.last_event_at, at)
 
-    def _take_states(self, seen: Answers) -> Iterator[Action]:
+    def _take_states(self, seen: Observation) -> Iterator[Action]:
         self._asked_s |= dict.fromkeys([*seen.states, *seen.errors], seen.now_s)
         for on, error in seen.errors.items():  # this machine may be offline for a while
             since_s = self._failing_since_s.setdefault(on, seen.now_s)
@@ -310,7 +312,7 @@ class LaunchCore:
 
     def _latest_crash(self, name: str) -> Iterator[Action]:
         if num_crashes := self.state_of(name).node.num_crashes:
-            yield from self._once(("crash", name, num_crashes), ToPart("show_crash", name))
+            yield from self._once(("crash", name, num_crashes), PartAction("show_crash", name))
 
     def _once(self, subject: object, action: Action) -> Iterator[Action]:
         if subject not in self._shown:
@@ -329,7 +331,7 @@ class LaunchCore:
 
     # ------------------------------------------------------------ the stages
 
-    def _await_syncer(self, seen: Answers, has_place_answered: bool) -> Iterator[Action]:
+    def _await_syncer(self, seen: Observation, has_place_answered: bool) -> Iterator[Action]:
         state = self.state_of(SYNCER)
         is_ready = state.node.stage == "running" or SYNCER not in self.started
         limit_s = ANSWER_S if is_ready and state.phase == "running" else START_S
@@ -377,10 +379,10 @@ class LaunchCore:
             yield Fail(name)
         else:
             yield from self._latest_crash(name)
-            yield ToPart("show_start", name)
+            yield PartAction("show_start", name)
 
     def _follow(
-        self, seen: Answers, before: Mapping[str, PartState], answered: Collection[str]
+        self, seen: Observation, before: Mapping[str, PartState], answered: Collection[str]
     ) -> Iterator[Action]:
         syncer, is_at_rest = self.state_of(SYNCER), self.has_ended or self.is_suspended
         if syncer.phase == "failed" and not self.is_suspended:
@@ -414,12 +416,12 @@ class LaunchCore:
         state = self.state_of(name)
         is_sent_home = state.node.is_sent_home and self.status.get("phase") != TRAINING
         if was_active and state.phase == "failed" and not is_sent_home:
-            yield ToPart("show_failure", name)
+            yield PartAction("show_failure", name)
         if self._is_end_unheard(name):
-            yield from self._once((name, self.status["epoch"]), ToPart("finish", name))
+            yield from self._once((name, self.status["epoch"]), PartAction("finish", name))
         has_given_up = state.phase == "failed" and state.node.finished_steps is None
         if has_given_up and self._lacks("given_up", name) and self._lacks("finished", name):
-            yield from self._once((name, self.status["epoch"]), ToPart("give_up", name))
+            yield from self._once((name, self.status["epoch"]), PartAction("give_up", name))
         if state.is_active:
             yield from self._latest_crash(name)
         # A node that is setting up may just be unable to report, as on SkyPilot. One whose state is
@@ -427,7 +429,7 @@ class LaunchCore:
         is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
         if self.has_ended and is_late and state.is_active and is_fresh:
             self.states[name] = NOT_THERE
-            yield ToPart("stop", name)
+            yield PartAction("stop", name)
 
     def _is_end_unheard(self, name: str) -> bool:
         """The syncer may have been away when the site tried to say that its loop has ended."""
@@ -439,7 +441,7 @@ class LaunchCore:
         is_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
         return is_going and name not in self.status.get(key, (name,))
 
-    def _may_end_soon(self, seen: Answers) -> bool:
+    def _may_end_soon(self, seen: Observation) -> bool:
         """No site is left, but the syncer may be about to say how the run has ended."""
         if self.has_ended or self.is_suspended or not self.state_of(SYNCER).is_active:
             return False
@@ -471,7 +473,7 @@ class LaunchCore:
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough
-            yield ToPart("show_results", max(finished, key=self._shows_results))
+            yield PartAction("show_results", max(finished, key=self._shows_results))
 
     def _shows_results(self, name: str) -> tuple[bool, bool]:
         """A late loop is stopped before its script's last lines."""

@@ -50,26 +50,26 @@ from atoll.launcher.earlier_model import (
     earlier_export,
     fetched_from,
     leave_note,
-    note_in,
+    read_note,
 )
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.experiment import saved_experiment
 from atoll.launcher.found_run import FoundRun
+from atoll.launcher.health import best_checkpoint
+from atoll.launcher.log_excerpts import SEARCHED_LINES, last_command_lines
 from atoll.launcher.node.part import PartState
 from atoll.launcher.outputs import (
     LOG_LINES,
     Node,
     OutputFolder,
     nodes_of,
-    numbered,
+    numbered_paths,
     path_at_home,
     remove_part,
 )
-from atoll.launcher.parts import about, at_once
+from atoll.launcher.parts import about, in_parallel
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.relay import end_relay, start_relay
-from atoll.launcher.site_news import SEARCHED_LINES, own_last_lines
-from atoll.launcher.survey import Survey
-from atoll.launcher.verdict import best_checkpoint
 
 if TYPE_CHECKING:  # it imports torch
     from atoll.launcher.model.parameters import Parameters
@@ -117,7 +117,7 @@ def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
 def _refuse_given_up(run_id: str) -> None:
     """The syncer's old machine may come back after the run is down."""
     model = fetched_from([run_id])
-    if model and note_in(model).run_ids[-1] != run_id:
+    if model and read_note(model).run_ids[-1] != run_id:
         raise SettingsError(
             f"the run went on without this syncer, and its model is in {model}. To clear the "
             "machine, add --discard. That keeps the files that your command has written there"
@@ -125,7 +125,7 @@ def _refuse_given_up(run_id: str) -> None:
 
 
 @dataclass(frozen=True)
-class WantedExport:
+class ExportOptions:
     """Where and how to save the model: the options of `atoll export`."""
 
     out: Path | None = None
@@ -180,7 +180,7 @@ class Teardown:
         if run.folder.root.resolve() in (out.resolve(), *out.resolve().parents):
             raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
 
-    def end(self, wanted: WantedExport, discards: bool) -> None:
+    def end(self, options: ExportOptions, discards: bool) -> None:
         """End, stop, fetch and delete. With `discards`, nothing is fetched."""
         run, invite = self.run, self.run.invite()
         if run.is_by_hand:
@@ -196,7 +196,7 @@ class Teardown:
                     elif not discards:
                         self._end_in_order(invite)
             if not discards and not self.problems:
-                self._fetch(output, wanted)
+                self._fetch(output, options)
             self._clear_left_off(None if discards else output)
         except KeyboardInterrupt:
             self.say("stopping the sites, even if they are saving. Repeat this command to fetch")
@@ -211,7 +211,7 @@ class Teardown:
     def rescue(self, out: Path) -> None:
         """Stop the run, and only fetch its exact weights. Raises EngineError."""
         self._stop_all()
-        self._fetch_model(self._output_folder(), WantedExport(out, partial=True, fp32=True))
+        self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
 
     def _output_folder(self) -> OutputFolder:
         invite = self.run.invite()
@@ -220,7 +220,7 @@ class Teardown:
 
     def _clear_left_off(self, output: OutputFolder | None) -> None:
         """Machines that the user has given up may have come back."""
-        survey = Survey(self.run.places, self.run.folder)
+        survey = PlaceSurvey(self.run.places, self.run.folder)
         survey.ask([*(part.on for part in survey.unremoved())])
         survey.found |= self.run.found
         self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
@@ -328,7 +328,7 @@ class Teardown:
                 self.run.places[on].stop(name)
                 self._stopped.add(part)
 
-        at_once(stop, [part for part in self._parts(is_syncer) if part not in self._stopped])
+        in_parallel(stop, [part for part in self._parts(is_syncer) if part not in self._stopped])
 
     def _parts(self, is_syncer: bool) -> list[tuple[str, str]]:
         """The name and the place of each site, or of the syncer."""
@@ -337,7 +337,7 @@ class Teardown:
 
     # ------------------------------------------------------------ fetch
 
-    def _fetch(self, output: OutputFolder, wanted: WantedExport) -> None:
+    def _fetch(self, output: OutputFolder, options: ExportOptions) -> None:
         """The model and the files don't depend on each other: get whichever can be had."""
         with self._noting_problems():
             self._save_passing_logs(output)
@@ -345,7 +345,7 @@ class Teardown:
             self._printed = self._site_outputs()
         self._stop_all()
         with self._noting_problems():
-            self._fetch_model(output, wanted)
+            self._fetch_model(output, options)
         self._stop(is_syncer=True)
         with self._noting_problems():
             self._fetch_files(output)
@@ -377,20 +377,20 @@ class Teardown:
             if name != SYNCER:
                 with suppress(EngineError):
                     log = self.run.places[on].logs(name, SEARCHED_LINES)
-                    outputs[name] = SiteOutput(commands.get(name, ""), own_last_lines(log))
+                    outputs[name] = SiteOutput(commands.get(name, ""), last_command_lines(log))
         return outputs
 
-    def _fetch_model(self, output: OutputFolder, wanted: WantedExport) -> None:
+    def _fetch_model(self, output: OutputFolder, options: ExportOptions) -> None:
         from atoll.launcher.model_search import found_model  # deferred: torch takes seconds
 
         run = self.run
         self._stopped.discard((SYNCER, run.syncer_on))  # the search may start it again
-        with found_model(run, wanted.fp32, may_restart=True, say=self.say) as found:
+        with found_model(run, options.fp32, may_restart=True, say=self.say) as found:
             if found.parameters is None:
                 self.say("the run has no model to fetch")
             else:
                 self.training_in_model = found.parameters.training_in_model
-                self._export(found.parameters, account_in(found.past.status), output, wanted)
+                self._export(found.parameters, account_in(found.past.status), output, options)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._past, self.status = found.past, found.past.status
@@ -398,19 +398,19 @@ class Teardown:
             run.folder.was_fetched.touch()
 
     def _export(
-        self, parameters: Parameters, account: Account, output: OutputFolder, wanted: WantedExport
+        self, parameters: Parameters, account: Account, output: OutputFolder, options: ExportOptions
     ) -> None:
         from atoll.launcher.model.export import write_verified  # deferred: torch takes seconds
 
-        what = repr((parameters.versions, wanted.base, wanted.partial, wanted.fp32))
+        what = repr((parameters.versions, options.base, options.partial, options.fp32))
         earlier = earlier_export(output.root / RECEIPT, what)
-        if earlier is not None and wanted.out in (None, earlier):
+        if earlier is not None and options.out in (None, earlier):
             self.model = earlier
             return
-        free = (path for path in numbered(f"{self.run.name}-model") if not path.exists())
-        out = wanted.out or next(free)
+        free = (path for path in numbered_paths(f"{self.run.name}-model") if not path.exists())
+        out = options.out or next(free)
         self.say(f"fetching the model into {out}")
-        write_verified(out, parameters, wanted.base, wanted.partial)
+        write_verified(out, parameters, options.base, options.partial)
         output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids, account))
         self.model = out
 

@@ -1,7 +1,7 @@
 """The note that `atoll down` leaves with a model, so that a new run can go on from it.
 
-The new run keeps the weights (`sent_model.py`), and how far the earlier run had come. The states of
-the sites' optimizers are gone, and so is the syncer's momentum.
+The new run keeps the weights (`model_upload.py`), and how far the earlier run had come.
+The states of the sites' optimizers are gone, and so is the syncer's momentum.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def earlier_export(path: Path, what: str) -> Path | None:
     return None
 
 
-def note_in(model: Path) -> EarlierRun:
+def read_note(model: Path) -> EarlierRun:
     """Read a fetched model's note. Raises SettingsError."""
     return _read(model / NOTE, EarlierRun)
 
@@ -137,7 +137,7 @@ def fetched_parameters(model: Path) -> Iterator[Parameters]:
         Parameters,
     )
 
-    note, origin = note_in(model), _read(model / "atoll.json", _Origin)
+    note, origin = read_note(model), _read(model / "atoll.json", _Origin)
     with ExitStack() as stack:
         slices = open_tensors(model, note, stack)
         tensors = LazyTensors(slices, lambda name: slices[name][...])
@@ -146,7 +146,7 @@ def fetched_parameters(model: Path) -> Iterator[Parameters]:
         yield replace(found, training_in_model=note.training_in_model)
 
 
-def note_new_start(run: str) -> None:
+def record_new_start(run: str) -> None:
     """The models that were fetched so far belong to an earlier experiment.
 
     A run that crashes at once leaves nothing else behind. Without this mark, `--continue` after
@@ -164,7 +164,7 @@ def last_fetched(run: str) -> Path | None:
     receipts = _receipts_of(run)
     folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts.values())]
     # os.path doesn't raise for another user's folder.
-    notes = {folder: note_in(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
+    notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
     models = {note.fetched_at: folder for folder, note in notes.items() if note.run == run}
     newest_at = max(models, default=0.0)
     for path, receipt in receipts.items():
@@ -185,7 +185,7 @@ def last_fetched(run: str) -> Path | None:
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
     """The last model in this folder that was fetched from a run that has had one of these IDs."""
-    notes = {path.parent: note_in(path.parent) for path in Path().glob(f"*/{NOTE}")}
+    notes = {path.parent: read_note(path.parent) for path in Path().glob(f"*/{NOTE}")}
     models = [model for model, note in notes.items() if {*note.run_ids} & {*run_ids}]
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 

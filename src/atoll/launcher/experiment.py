@@ -19,7 +19,7 @@ import msgspec
 from atoll.common.store.disk import write_whole
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
-from atoll.launcher.work import MARKERS
+from atoll.launcher.working_folder import MARKERS
 from atoll.learner.adapter.own_files import is_result
 
 SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".jsonnet", ".toml", ".cfg", ".ini", ".gin")

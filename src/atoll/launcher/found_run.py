@@ -23,9 +23,9 @@ from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.engines.answers import operators_invite
 from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.node.part import Part, PartState
-from atoll.launcher.parts import Places, at_once
-from atoll.launcher.reach import reaching
-from atoll.launcher.survey import left_off_in, recorded_places
+from atoll.launcher.parts import Places, in_parallel
+from atoll.launcher.placement import left_off_in, recorded_places
+from atoll.launcher.syncer_access import reaching
 
 
 @dataclass
@@ -51,7 +51,7 @@ class FoundRun:
     def find(self, known: Iterable[str]) -> None:
         """Look at these places, and at those that `atoll up` has recorded. This can be repeated."""
         self.found, self.left, self._recorded = {}, {}, recorded_places(self.folder)
-        at_once(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
+        in_parallel(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
         given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
         gone = {on for name, on in self._recorded if on in self.left and (name, on) in given_up}
         self._recorded = [(name, on) for name, on in self._recorded if on not in gone]

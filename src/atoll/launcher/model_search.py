@@ -40,13 +40,13 @@ from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import EngineError, NoModelError, last_line
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.found_run import FoundRun
+from atoll.launcher.health import format_time, last_heard
+from atoll.launcher.log_excerpts import NUM_LINES
 from atoll.launcher.model.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.launcher.model.site_copy import from_site_copy
 from atoll.launcher.node.part import Part, syncers_store
 from atoll.launcher.parts import about
-from atoll.launcher.site_news import NUM_LINES
-from atoll.launcher.survey import has_lost_log
-from atoll.launcher.verdict import last_heard, shown_time
+from atoll.launcher.placement import has_lost_log
 
 LINGER_S = 12.0
 """Unless a site still needs it, a syncer exits within this time after the run's end."""
@@ -117,7 +117,7 @@ class ModelSearch:
                 parameters, merges_as_new=heard.merges_as_new, training=heard.training
             )
             self.say(f"the syncer has no model to give: {why_not}")
-            self.say(f"using the copy that {copy.site} saved on {shown_time(copy.saved_s)}")
+            self.say(f"using the copy that {copy.site} saved on {format_time(copy.saved_s)}")
             return
         if not has_seen_all:
             raise EngineError("the syncer has no model, and a site's copy can't be downloaded")

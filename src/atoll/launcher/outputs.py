@@ -35,7 +35,7 @@ from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.part_files import PartFiles, spare_bytes
 from atoll.launcher.parts import about
-from atoll.launcher.work import ORIGIN
+from atoll.launcher.working_folder import ORIGIN
 
 LARGE_BYTES = 20 * 10**6
 BLOCK_BYTES = 4096
@@ -126,7 +126,7 @@ class OutputFolder:
     def __init__(self, run: str, run_id: str, say: Callable[[str], None]) -> None:
         self._run, self._say = run, say
         self._origin = json.dumps({"run": run, "run_id": run_id})
-        self.root = next(path for path in numbered(f"{run}-output") if self._may_use(path))
+        self.root = next(path for path in numbered_paths(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
         with suppress(OSError):
@@ -216,7 +216,7 @@ class OutputFolder:
             node.fetched |= node.files.download(targets)
 
 
-def numbered(stem: str) -> Iterable[Path]:
+def numbered_paths(stem: str) -> Iterable[Path]:
     """STEM, STEM-2, STEM-3, and so on."""
     return (Path(stem if number == 1 else f"{stem}-{number}") for number in count(1))
 

@@ -17,17 +17,17 @@ from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import POLL_S
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun, found_run
+from atoll.launcher.health import UNKNOWN, with_restarts_noted, with_unknown_health
 from atoll.launcher.node.tunnel import CONNECT_S
-from atoll.launcher.reach import read_saved_status
-from atoll.launcher.verdict import UNKNOWN, as_unknown, with_mending
+from atoll.launcher.syncer_access import read_saved_status
 
 ASK_AGAIN_S = 15.0
 """While something is wrong, the places are asked this often."""
 REPEAT_UP = "repeat `atoll up`"
 
 
-class Onlooker:
-    """Follows a run of `atoll up` through its places. See `looking_at`."""
+class RunMonitor:
+    """Follows a run of `atoll up` through its places. See `monitoring`."""
 
     def __init__(self, run: FoundRun, stack: ExitStack) -> None:
         self.run, self._stack = run, stack
@@ -37,7 +37,7 @@ class Onlooker:
         self._asked_s = time.monotonic()
 
     def poll(self) -> Poll:
-        """The status, with the verdict of `verdict.py`. This may take some seconds."""
+        """The status, with the verdict of `health.py`. This may take some seconds."""
         poll = self._ask_syncer()
         is_wrong = not poll.answers or poll.status.get("missing")
         if is_wrong and time.monotonic() > self._asked_s + ASK_AGAIN_S:
@@ -45,8 +45,10 @@ class Onlooker:
             self._asked_s = time.monotonic()
         states = self.run.states()
         if poll.answers or poll.status.get("phase") == ENDED:
-            return replace(poll, status=with_mending(poll.status, states, REPEAT_UP))
-        return replace(poll, status=as_unknown(poll.status, states, self.run.syncer_on, REPEAT_UP))
+            return replace(poll, status=with_restarts_noted(poll.status, states, REPEAT_UP))
+        return replace(
+            poll, status=with_unknown_health(poll.status, states, self.run.syncer_on, REPEAT_UP)
+        )
 
     def _ask_syncer(self) -> Poll:
         run, on = self.run, self.run.syncer_on
@@ -76,10 +78,10 @@ class Onlooker:
 
 
 @contextmanager
-def looking_at(folder: RunFolder) -> Iterator[Onlooker]:
+def monitoring(folder: RunFolder) -> Iterator[RunMonitor]:
     """Reach a run as `atoll up` does."""
     with found_run(invite_at(folder.root).run, folder, [], "") as run, ExitStack() as stack:
-        yield Onlooker(run, stack)
+        yield RunMonitor(run, stack)
 
 
 @dataclass(frozen=True)
@@ -101,8 +103,8 @@ def overview_of(folder: RunFolder) -> Overview:
     """Ask the run's places and its syncer."""
     if not folder.places.exists():
         return _started_by_hand(folder)
-    with looking_at(folder) as onlooker:
-        status, run = onlooker.poll().status, onlooker.run
+    with monitoring(folder) as monitor:
+        status, run = monitor.poll().status, monitor.run
     running = [name for name, state in run.states().items() if state.is_active]
     state = status["health"]["state"]
     if state == UNKNOWN and not (running or run.left):

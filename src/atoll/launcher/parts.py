@@ -26,6 +26,7 @@ from atoll.common.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.common.store.places import is_bucket
 from atoll.core.placeholders import UNMARKED, divided
 from atoll.core.settings import SettingsError
+from atoll.launcher.atoll_package import brought_for
 from atoll.launcher.config.run_file import read_run_file, to_plain
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder
 from atoll.launcher.config.sites import HERE, SitesFile, SiteTable
@@ -33,7 +34,6 @@ from atoll.launcher.engines import USE_BUCKET, Engine, engine_at
 from atoll.launcher.engines.calls import EngineError, PartError
 from atoll.launcher.node.part import Part, SshTunnel
 from atoll.launcher.node.tunnel import new_key, public_key
-from atoll.launcher.package import brought_for
 from atoll.syncer.settings import SyncerSettings
 from atoll.threads import thread_pool
 
@@ -61,7 +61,7 @@ class Places:
             engine.close()
 
 
-def at_once(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Call a function for all items in threads. An error is raised once all calls are over."""
     with thread_pool("engine", NUM_CALLS) as threads:
         calls = [threads.submit(function, item) for item in items]

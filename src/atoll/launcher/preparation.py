@@ -1,6 +1,6 @@
 """What `atoll up` does before it starts a part. Each step is safe to repeat.
 
-    make_parts        see what each place has (`survey.py`), and whether it has room. If the log
+    make_parts        see what each place has (`placement.py`), and whether it has room. If the log
                       is lost and the user agrees, fetch a site's copy (`rescue.py`)
     write_folder      the run's keys and settings, on this machine
     prepare           copy the working folder and Atoll, and run the setup
@@ -24,15 +24,15 @@ from atoll.launcher import parts as making
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError, PartError, SeveralErrors
+from atoll.launcher.log_excerpts import crash_excerpt
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
-from atoll.launcher.parts import Places, about, at_once
+from atoll.launcher.parts import Places, about, in_parallel
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.relay import end_relay, saved_relay, set_relay, start_relay
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError, rescue
-from atoll.launcher.site_news import crash_in
-from atoll.launcher.survey import Survey
-from atoll.launcher.wanted import Wanted
-from atoll.launcher.work import pack_work
+from atoll.launcher.working_folder import pack_working_folder
 from atoll.syncer.settings import SyncerSettings
 
 T = TypeVar("T")
@@ -51,12 +51,14 @@ class Announcer(Protocol):
 class Preparation:
     """Fills in the parts and the states of `core`. Its slow methods yield what they are doing."""
 
-    _survey: Survey
+    _survey: PlaceSurvey
     _settings: SyncerSettings
 
-    def __init__(self, wanted: Wanted, places: Places, core: LaunchCore, say: Announcer) -> None:
-        self._wanted, self._places, self._core, self._say = wanted, places, core, say
-        self._run, self._folder = wanted.file.name, wanted.folder
+    def __init__(
+        self, request: LaunchRequest, places: Places, core: LaunchCore, say: Announcer
+    ) -> None:
+        self._request, self._places, self._core, self._say = request, places, core, say
+        self._run, self._folder = request.file.name, request.folder
         self._work: bytes | None = None
         self._problems: list[PartError] = []
         self._have_places_changed = False
@@ -66,23 +68,23 @@ class Preparation:
 
     def make_parts(self) -> Iterator[str]:
         """Make the parts for the machines that the user has now, and check their places."""
-        wanted, folder = self._wanted, self._folder
+        request, folder = self._request, self._folder
         if folder.run_id in folder.earlier_ids:  # a move was interrupted
             folder.give_up_id()
-        wanted.check_folder()
+        request.check_folder()
         yield "checking the sites"
-        self._survey = survey = Survey(self._places, folder)
-        survey.ask_all(wanted.file)
-        on, why_lost = survey.place_syncer(wanted.file)
+        self._survey = survey = PlaceSurvey(self._places, folder)
+        survey.ask_all(request.file)
+        on, why_lost = survey.place_syncer(request.file)
         self._make_and_check(on)
         # For a new run, the other machines are set up even so, to find all problems at once.
         if not self._core.is_new or SYNCER not in self._core.parts:
             self._raise_problems()
         if why_lost:
-            if not wanted.may_lose_log:
+            if not request.may_lose_log:
                 raise LogLostError(why_lost, self._core.states)
             yield f"{why_lost}: fetching a site's copy of the model"
-            survey.give_up_silent(wanted.file)
+            survey.give_up_silent(request.file)
             rescue(self._run, folder, partial(self._say, ""))
             survey.ask_again()
             self._make_and_check(on)
@@ -91,12 +93,12 @@ class Preparation:
 
     def _make_and_check(self, syncer_on: str) -> None:
         """Parts whose places have a problem are left out."""
-        wanted, core = self._wanted, self._core
-        self._settings, parts = wanted.settings_and_parts(self._places, syncer_on)
+        request, core = self._request, self._core
+        self._settings, parts = request.settings_and_parts(self._places, syncer_on)
         if self._is_left_off(syncer_on):
             parts[0] = making.set_up_as_before(parts[0], self._places[syncer_on])
-        revoked, secrets = wanted.revoked_sites(), making.secrets_of(wanted.file)
-        digest = wanted.experiment.digest if wanted.experiment else ""
+        revoked, secrets = request.revoked_sites(), making.secrets_of(request.file)
+        digest = request.experiment.digest if request.experiment else ""
         for part in parts:
             of_sites = {} if part.is_syncer else {"experiment": digest, "continues": core.continues}
             core.parts[part.name] = replace(part, secrets=secrets, **of_sites)
@@ -110,7 +112,7 @@ class Preparation:
         core.parts = {part.name: part for part in usable}
 
     def _is_left_off(self, on: str) -> bool:
-        return on not in (HERE, *self._survey.named_in(self._wanted.file))
+        return on not in (HERE, *self._survey.named_in(self._request.file))
 
     def _check(self, on: str) -> None:
         """Check a place, and note what runs there."""
@@ -149,7 +151,7 @@ class Preparation:
         core, survey, parts = self._core, self._survey, list(self._core.parts.values())
         syncer_on, ways = parts[0].table.on, making.ways_of(parts, self._places)
         self._work = self._pack_work() if core.has_remote_parts else None
-        self._wanted.write_folder(self._settings, parts[0], core.has_remote_parts)
+        self._request.write_folder(self._settings, parts[0], core.has_remote_parts)
         places = tuple(dict.fromkeys(part.table.on for part in parts))
         self._have_places_changed = {*places} != {on for _, on in survey.recorded}
         for name, on in survey.record([(part.name, part.table.on) for part in parts]):
@@ -157,7 +159,7 @@ class Preparation:
                 self._say(name, f"is left off, and {on} doesn't answer: the run goes on without it")
         parts[0] = replace(parts[0], places=places)
         parts = making.with_keys(parts, ways, self._places[syncer_on])
-        core.parts = {part.name: self._wanted.adapt(part) for part in parts}
+        core.parts = {part.name: self._request.adapt(part) for part in parts}
         relay = saved_relay(self._folder)
         if relay is not None:
             self._relay(
@@ -166,7 +168,9 @@ class Preparation:
 
     def _pack_work(self) -> bytes:
         tables = [part.table for part in self._core.parts.values()]
-        work = pack_work(Path.cwd(), " ".join(f"{table.setup} {table.command}" for table in tables))
+        work = pack_working_folder(
+            Path.cwd(), " ".join(f"{table.setup} {table.command}" for table in tables)
+        )
         for path in work.withheld:
             fix = "pass on its values with --secret, or name it in --setup"
             self._say("run", f"keeps {path} here: {fix}")
@@ -265,7 +269,7 @@ class Preparation:
         for name, part in parts.items():
             if part.table.on in places and not (part.is_syncer or part.is_relayed):
                 parts[name] = making.relayed(part, port)
-                self._say(name, RELAYED.format(self._wanted.repeat))
+                self._say(name, RELAYED.format(self._request.repeat))
 
     # ------------------------------------------------------------ problems
 
@@ -279,7 +283,7 @@ class Preparation:
                 return error
             return None
 
-        errors = at_once(attempt, items)
+        errors = in_parallel(attempt, items)
         self._problems += filter(None, errors)
         return [item for item, error in zip(items, errors, strict=True) if error]
 
@@ -288,7 +292,7 @@ class Preparation:
             raise self._problems[0]
         for error in self._problems:
             if "\n" in error.output.strip():  # the last line is in the table
-                self._say(error.names, "has printed:", crash_in(error.output, ""))
+                self._say(error.names, "has printed:", crash_excerpt(error.output, ""))
         if self._problems:
             raise SeveralErrors(self._problems)
 

@@ -21,14 +21,14 @@ from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.down import Teardown
-from atoll.launcher.earlier_model import fetched_from, note_in
+from atoll.launcher.earlier_model import fetched_from, read_note
 from atoll.launcher.engines.calls import NoModelError
 from atoll.launcher.found_run import found_run
+from atoll.launcher.health import format_time, last_heard
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import LastHeard
-from atoll.launcher.outputs import numbered
+from atoll.launcher.outputs import numbered_paths
 from atoll.launcher.relay import end_relay
-from atoll.launcher.verdict import last_heard, shown_time
 
 
 def _losses(heard: LastHeard) -> str:
@@ -45,7 +45,7 @@ class LogLostError(ValueError):
     def __init__(self, why: str, states: Mapping[str, PartState]) -> None:
         heard, when = last_heard(states), ""
         if heard.account.at:
-            at = shown_time(heard.account.at)
+            at = format_time(heard.account.at)
             when = f" A site last heard of the run on {at}, at {heard.progress:.0%}."
         offer = "It can go on from a site's copy of the model, usually a few minutes older"
         super().__init__(f"{why}.{when} {offer}, but loses {_losses(heard)}")
@@ -59,7 +59,9 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
         heard = last_heard(run.states())
         teardown = Teardown(run, say)
         with suppress(NoModelError):
-            teardown.rescue(next(out for out in numbered(f"{name}-rescued") if not out.exists()))
+            teardown.rescue(
+                next(out for out in numbered_paths(f"{name}-rescued") if not out.exists())
+            )
     # The syncer's next machine may vanish before any site has saved a copy again.
     model = teardown.model or fetched_from(folder.run_ids)
     if model is None:
@@ -67,7 +69,7 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
             "no site that answers has a whole copy of the model. Bring the syncer's machine back, "
             f"or give the run up with `atoll down {name} --discard`"
         )
-    if note_in(model).share_done >= 1:
+    if read_note(model).share_done >= 1:
         raise SettingsError(
             f"the run had finished: `atoll down {name}` fetches its model and files"
         )

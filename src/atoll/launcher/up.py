@@ -38,22 +38,36 @@ from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file, delete_if_empty
 from atoll.launcher.config.run_folder import RUNS, invite_at
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import ANSWER_S, POLL_S, Action, Answers, Fail, LaunchCore, Show, ToPart
-from atoll.launcher.earlier_model import note_in
+from atoll.launcher.core import (
+    ANSWER_S,
+    POLL_S,
+    Action,
+    Fail,
+    LaunchCore,
+    Observation,
+    PartAction,
+    Show,
+)
+from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError, last_line, printable
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
+from atoll.launcher.log_excerpts import (
+    SEARCHED_LINES,
+    crash_excerpt,
+    last_command_lines,
+    latest_line,
+)
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.outputs import LOG_LINES, remove_part
-from atoll.launcher.parts import Places, about, at_once
+from atoll.launcher.parts import Places, about, in_parallel
+from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.preparation import Preparation
 from atoll.launcher.progress import Incident, Progress
-from atoll.launcher.reach import reaching, read_saved_status
 from atoll.launcher.relay import end_relay
-from atoll.launcher.site_news import SEARCHED_LINES, crash_in, latest_line, own_last_lines
-from atoll.launcher.survey import Survey
-from atoll.launcher.wanted import Wanted
+from atoll.launcher.request import LaunchRequest
+from atoll.launcher.syncer_access import reaching, read_saved_status
 from atoll.learner.unedited.guess.command import data_source
 
 ALREADY_UP = (
@@ -70,16 +84,16 @@ PHASES = {"waiting": "queued", "over": "finished"}
 class Launch:
     """One `atoll up`. Iterate over `run`, and close that iterator in any case."""
 
-    def __init__(self, wanted: Wanted) -> None:
-        self.wanted, self.name, self.folder = wanted, wanted.file.name, wanted.folder
-        self.core = LaunchCore(continues=wanted.continues, repeat=wanted.repeat)
-        self.places = Places(wanted.file.name, wanted.folder)
+    def __init__(self, request: LaunchRequest) -> None:
+        self.request, self.name, self.folder = request, request.file.name, request.folder
+        self.core = LaunchCore(continues=request.continues, repeat=request.repeat)
+        self.places = Places(request.file.name, request.folder)
         self.progress = Progress()
         self.began_s = time.monotonic()
         self.dashboard = ""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
-        self._preparation = Preparation(wanted, self.places, self.core, self.say)
+        self._preparation = Preparation(request, self.places, self.core, self.say)
         self._shown_errors: set[str] = set()
         self._stack = ExitStack()
         self._watcher: Watcher | None = None
@@ -97,13 +111,13 @@ class Launch:
                 self.core.is_new = not self.folder.invite.exists()
                 try:
                     yield from self._start()
-                    self.wanted.save_experiment()
+                    self.request.save_experiment()
                     self._delete_old_logs()
                 except Exception:
                     yield from self._take_back()
                     raise
             try:
-                if not self.wanted.detaches:
+                if not self.request.detaches:
                     yield from self._follow()
             except EngineError:
                 if self.core.was_stopped:
@@ -132,7 +146,7 @@ class Launch:
         yield self._doing("starting the syncer")
         self.began_s, core.last_event_at = time.monotonic(), time.time()
         if syncer in due:
-            if self.wanted.store:
+            if self.request.store:
                 documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
             self._restart(syncer)
         yield from self._await_syncer()
@@ -153,12 +167,12 @@ class Launch:
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
-        for action in self.core.unheard_ends(sites):
+        for action in self.core.unreported_finishes(sites):
             self._carry_out(action)
         self._list_sites(self._watcher, are_new=bool(sites))
         self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
         sites = self._preparation.connect(self.core.needed(sites))
-        at_once(self._restart, sites)
+        in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
         yield from self._follow()
@@ -187,12 +201,12 @@ class Launch:
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:
         """No site may start before this is done, or the run would begin with that site's model."""
-        model = self.wanted.model_to_send
+        model = self.request.model_to_send
         if model is None:
             return
-        from atoll.launcher.sent_model import send_model  # deferred: torch takes seconds
+        from atoll.launcher.model_upload import send_model  # deferred: torch takes seconds
 
-        done = note_in(model).share_done
+        done = read_note(model).share_done
         where = f"at {done:.0%} of its length" if done < 1 else "for its whole length"
         self.say("run", f"goes on from {model.name}, {where}")
         for share in send_model(model, invite):
@@ -270,12 +284,12 @@ class Launch:
             return True
 
         sites = [part for part in started if not part.is_syncer]
-        done = at_once(lambda part: attempt(stop, part), sites)
+        done = in_parallel(lambda part: attempt(stop, part), sites)
         poll = self._watcher.poll() if sites and self._watcher else None
         has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
         done += [attempt(stop, part) for part in started if part.is_syncer]
         # Otherwise the next `up` would begin with an untrained model.
-        goes_on = self.wanted.earlier_model is not None or bool(self.folder.earlier_ids)
+        goes_on = self.request.earlier_model is not None or bool(self.folder.earlier_ids)
         has_model = goes_on or (has_merged and not self.core.was_stopped)
         if self.core.is_new and self.folder.invite.exists():
             if not has_model and all(done):
@@ -284,12 +298,12 @@ class Launch:
             if has_model or not all(done):
                 self.say(
                     "run",
-                    f"is stopped: {self.wanted.repeat}, or `atoll down {self.name}`",
+                    f"is stopped: {self.request.repeat}, or `atoll down {self.name}`",
                 )
             else:
                 end_relay(self.folder)
-                if self.wanted.store:
-                    delete_run(self.wanted.store, self.folder.run_id)
+                if self.request.store:
+                    delete_run(self.request.store, self.folder.run_id)
                 self.folder.delete()
         yield self.progress
 
@@ -317,7 +331,7 @@ class Launch:
         """Sites here end with this command. So does the syncer, unless other sites need it."""
         here = self.places[HERE]
         assert isinstance(here, Here)
-        if not self.wanted.detaches:
+        if not self.request.detaches:
             here.parts_to_tie = set(self.core.parts)
             if self.core.has_remote_parts:
                 here.parts_to_tie.remove(SYNCER)
@@ -343,13 +357,15 @@ class Launch:
                 return
             time.sleep(POLL_S)
 
-    def _look(self) -> Answers:
+    def _look(self) -> Observation:
         poll = self._poll()
         pauses_s = {self._engine(name).on: self._engine(name).poll_s for name in self.core.parts}
-        survey = Survey(self.places, self.folder)
+        survey = PlaceSurvey(self.places, self.folder)
         survey.ask(self.core.places_to_ask(time.monotonic(), pauses_s))
         errors = {on: str(error) for on, error in survey.silent.items()}
-        return Answers(time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s)
+        return Observation(
+            time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s
+        )
 
     def _poll(self) -> Poll:
         """The run may have ended while this machine was offline, or before this command."""
@@ -371,12 +387,12 @@ class Launch:
                 raise EngineError(why)
             case Fail(name, why):
                 raise self._failure(name, why)
-            case ToPart():
+            case PartAction():
                 self._carry_out_at_part(action)
             case _:
                 assert_never(action)
 
-    def _carry_out_at_part(self, action: ToPart) -> None:
+    def _carry_out_at_part(self, action: PartAction) -> None:
         name, engine = action.name, self._engine(action.name)
         match action.verb:
             case "show_start":
@@ -385,10 +401,12 @@ class Launch:
                 self._show_crash(name)
             case "show_failure":
                 error = self._failure(name)
-                advice = "" if self.core.has_ended else f". To start it again, {self.wanted.repeat}"
+                advice = (
+                    "" if self.core.has_ended else f". To start it again, {self.request.repeat}"
+                )
                 self.say("site", f"{error}{advice}", error.output)
             case "show_results":
-                lines = own_last_lines(self._log_of(name))
+                lines = last_command_lines(self._log_of(name))
                 if lines:
                     self.say(name, "has finished with these lines:", lines)
             case "finish":
@@ -407,7 +425,7 @@ class Launch:
 
     def _show_crash(self, name: str) -> None:
         why = self.core.states[name].node.why
-        output = crash_in(self._log_of(name), why)
+        output = crash_excerpt(self._log_of(name), why)
         error = output.rpartition("\n")[2]
         is_known = error in self._shown_errors  # another site has shown the whole traceback
         self._shown_errors.add(error)
@@ -423,7 +441,7 @@ class Launch:
         else:  # its script has printed the reason
             ours = [line for line in log.splitlines() if "atoll: " in line]
             why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
-        return EngineError(f"{who}: {why}", crash_in(log, why))
+        return EngineError(f"{who}: {why}", crash_excerpt(log, why))
 
     def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
         with suppress(EngineError):

@@ -16,7 +16,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import read_setup, sites_in
 from atoll.launcher.engines import label_of
-from atoll.launcher.work import pack_work
+from atoll.launcher.working_folder import pack_working_folder
 from atoll.simulator.prediction import predict
 from cli.served import command
 
@@ -117,7 +117,7 @@ def test_names_stay_different_in_a_form_that_any_engine_takes() -> None:
 
 
 def packed_names(commands: str = "") -> set[str]:
-    with tarfile.open(fileobj=io.BytesIO(pack_work(Path.cwd(), commands).packed)) as tar:
+    with tarfile.open(fileobj=io.BytesIO(pack_working_folder(Path.cwd(), commands).packed)) as tar:
         return {*tar.getnames()}
 
 
@@ -152,7 +152,7 @@ def test_env_files_only_travel_if_they_are_named() -> None:
     Path(".gitignore").write_text(".env")
     assert packed_names("python train.py") == {".gitignore", "train.py"}
     assert packed_names("set -a; . ./.env; python train.py") == {".gitignore", "train.py", ".env"}
-    assert pack_work(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
+    assert pack_working_folder(Path.cwd(), "source .env").withheld == [Path(".env.prod")]
 
 
 def test_corrections_become_the_job_table() -> None:

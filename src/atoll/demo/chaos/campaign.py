@@ -34,8 +34,8 @@ from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port, ref
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part
 from atoll.launcher.progress import Progress
+from atoll.launcher.request import LaunchRequest
 from atoll.launcher.up import Launch
-from atoll.launcher.wanted import Wanted
 
 ALL_TRAINING_S = 600.0
 """The time allowed for all learners to start training."""
@@ -93,7 +93,7 @@ class Campaign:
         with ExitStack() as stack:
             stack.callback(self.links.close)
             self.links.open()
-            launch = Launch(Wanted(sites, folder, adapt=self._with_fault_hooks))
+            launch = Launch(LaunchRequest(sites, folder, adapt=self._with_fault_hooks))
             self.session = Session(self.file, launch, self._on_progress)
             run_dir = folder.state / sites.name
             targets = Targets(self.links, self.file.names, run_dir, self.orders)

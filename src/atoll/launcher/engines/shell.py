@@ -17,14 +17,14 @@ from typing import IO
 from atoll.common.store.disk import write_whole
 from atoll.core.settings import SettingsError
 from atoll.deleting import PACKAGES, REMOTE_NAMES
+from atoll.launcher.atoll_package import own_package
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.engines.answers import Leftover, leftovers_in
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line
 from atoll.launcher.node.part import Part
 from atoll.launcher.node.tunnel import SSH
-from atoll.launcher.package import own_package
 from atoll.launcher.scripts import function_call, one_line
-from atoll.launcher.work import pack_private
+from atoll.launcher.working_folder import pack_private
 
 BEGIN = "--- atoll ---"
 """What comes before this line was printed by the user's login scripts."""

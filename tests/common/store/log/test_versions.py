@@ -37,7 +37,7 @@ from atoll.common.store.log.values import write_full
 from atoll.common.store.log.versions import LogFollower, stored_model
 from atoll.common.store.log.writer import begin_run
 from atoll.core.effects import Merge
-from atoll.launcher.sent_model import tile_values
+from atoll.launcher.model_upload import tile_values
 from atoll.simulator.blobs import MemoryBlobs
 from atoll.syncer.merger import MergerFailed
 from atoll.syncer.merger.merger import Merger

@@ -9,9 +9,14 @@ import pytest
 from atoll.common.observe.account import Account
 from atoll.core import problems
 from atoll.core.troubles import MISSING, problem_at, sentence
+from atoll.launcher.health import (
+    best_checkpoint,
+    format_time,
+    with_restarts_noted,
+    with_unknown_health,
+)
 from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import BestCheckpoint, LastHeard, NodeState
-from atoll.launcher.verdict import as_unknown, best_checkpoint, shown_time, with_mending
 
 RUNNING = PartState(
     "running", node=NodeState("running", heard=LastHeard(0.6, account=Account(9e8)))
@@ -31,9 +36,9 @@ HEALTHY: Any = {"health": {"state": "healthy", "progress": 0.2}, "account": {"at
 def test_old_status_is_unknown_since_the_last_news_at_any_site(
     states: dict[str, PartState], says: str, asks_to_act: bool
 ) -> None:
-    health = as_unknown(HEALTHY, states, "ssh://a", "REPEAT")["health"]
+    health = with_unknown_health(HEALTHY, states, "ssh://a", "REPEAT")["health"]
     assert (health["state"], health["progress"]) == ("unknown", 0.6)
-    assert shown_time(9e8) in health["why"] and says in health["why"]
+    assert format_time(9e8) in health["why"] and says in health["why"]
     assert ("REPEAT" in health["why"]) == asks_to_act
 
 
@@ -47,7 +52,9 @@ def test_nobody_is_told_to_act_while_a_site_is_started_again(
     why = sentence(MISSING, ["b"])
     health = {"why": why, "problems": [problems.encode(problem_at(MISSING, ["b"]))]}
     status: Any = {"health": health, "missing": ["b"], "troubles": {"b": why}}
-    assert ("REPEAT" in with_mending(status, states, "REPEAT")["health"]["why"]) == asks_to_act
+    assert (
+        "REPEAT" in with_restarts_noted(status, states, "REPEAT")["health"]["why"]
+    ) == asks_to_act
 
 
 def test_best_checkpoint_is_the_best_of_all_sites() -> None:

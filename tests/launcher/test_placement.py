@@ -9,14 +9,14 @@ import pytest
 
 from atoll.common.protocol.addresses import Address
 from atoll.core.settings import SettingsError
-from atoll.launcher import survey as surveys
+from atoll.launcher import placement
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import sites_in
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.node.part import PartState
 from atoll.launcher.parts import Places
-from atoll.launcher.survey import Survey
+from atoll.launcher.placement import PlaceSurvey
 
 A, B, C = "ssh://gate:1", "ssh://gate:2", "ssh://gate:3"
 
@@ -38,8 +38,8 @@ class World:
             raise EngineError("no route")
         return self.machines[on]
 
-    def survey(self) -> Survey:
-        return Survey(Places("reef", self.folder), self.folder)
+    def survey(self) -> PlaceSurvey:
+        return PlaceSurvey(Places("reef", self.folder), self.folder)
 
     def up(self, *places: str, at: str = "", syncer: str = "") -> tuple[list[str], str, bool]:
         """The sites' names, the syncer's place, and whether the log is lost."""
@@ -59,7 +59,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     made = World(tmp_path)
     monkeypatch.setattr(Ssh, "states", lambda engine: made.states(engine.on))
     monkeypatch.setattr(Ssh, "is_reached_by", lambda *_: True)
-    monkeypatch.setattr(surveys, "has_lost_log", lambda _, has_part: not has_part)
+    monkeypatch.setattr(placement, "has_lost_log", lambda _, has_part: not has_part)
     return made
 
 

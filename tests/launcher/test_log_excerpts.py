@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.launcher.site_news import CHAINED, TRACEBACK, crash_in, own_last_lines, shown_lines
+from atoll.launcher.log_excerpts import (
+    CHAINED,
+    TRACEBACK,
+    crash_excerpt,
+    last_command_lines,
+    terminal_lines,
+)
 
 WHY = "the command exited with code 1"
 
@@ -14,13 +20,13 @@ def test_crash_is_the_scripts_own_and_not_its_launchers_or_the_next_start() -> N
     torchrun = [f"{TRACEBACK}:", "  File run.py", "errors.ChildFailedError:", *["report"] * 40]
     accelerate = [f"{TRACEBACK}:", "subprocess.CalledProcessError: returned 1"]
     later = [f"12:00 WARNING {WHY}; starting it again in 1 s", *["loading"] * 100]
-    assert crash_in("\n".join([*own, *torchrun, *accelerate, *later]), WHY).splitlines() == own
+    assert crash_excerpt("\n".join([*own, *torchrun, *accelerate, *later]), WHY).splitlines() == own
 
 
 def test_crash_ends_with_the_scripts_error_if_the_launcher_chains_its_own_to_it() -> None:
     own = [f"{TRACEBACK}:", "KeyError: 'label'"]
     accelerate = ["", CHAINED, "", f"{TRACEBACK}:", "subprocess.CalledProcessError: returned 1"]
-    assert crash_in("\n".join([*own, *accelerate]), WHY).splitlines() == own
+    assert crash_excerpt("\n".join([*own, *accelerate]), WHY).splitlines() == own
 
 
 @pytest.mark.parametrize(
@@ -31,17 +37,17 @@ def test_crash_ends_with_the_scripts_error_if_the_launcher_chains_its_own_to_it(
     ],
 )
 def test_crash_names_the_signal_that_only_the_launcher_has_seen(report: str) -> None:
-    *own, ending = crash_in(f"step 1\n{TRACEBACK}:\n{report}", WHY).splitlines()
+    *own, ending = crash_excerpt(f"step 1\n{TRACEBACK}:\n{report}", WHY).splitlines()
     assert own == ["step 1"] and "SIGKILL" in ending
     # After an error in one process, a launcher kills those that hang.
     error = f"{TRACEBACK}:\nKeyError: 'label'"
-    assert crash_in(f"{error}\n{TRACEBACK}:\n{report}", WHY) == error
+    assert crash_excerpt(f"{error}\n{TRACEBACK}:\n{report}", WHY) == error
 
 
 def test_last_lines_are_not_those_of_an_earlier_crash() -> None:
     log = f"KeyError: 'label'\n12:00 WARNING {WHY}; starting it again in 1 s\naccuracy 0.9\n"
-    assert own_last_lines(log) == "accuracy 0.9"
+    assert last_command_lines(log) == "accuracy 0.9"
 
 
 def test_progress_bar_shows_its_last_state_and_cannot_control_the_terminal() -> None:
-    assert shown_lines("\x1b[31m 1%\r50%\x1b[0m\r\n\n\x1b]0;title\x07") == ["50%", "]0;title"]
+    assert terminal_lines("\x1b[31m 1%\r50%\x1b[0m\r\n\n\x1b]0;title\x07") == ["50%", "]0;title"]

@@ -22,7 +22,7 @@ _FATAL_SIGNAL = re.compile(r"SIG(KILL|SEGV|ABRT|BUS|ILL)\b")
 _OURS = re.compile(r"^atoll: |\batoll [A-Z]+: |\b[A-Z]+[ :]atoll[.: ]| has ended on \S+ with code ")
 
 
-def shown_lines(log: str) -> list[str]:
+def terminal_lines(log: str) -> list[str]:
     """The lines as a terminal would have left them, without colours and empty lines."""
     lines = (line.rstrip("\r").rpartition("\r")[2] for line in log.split("\n"))
     plain = (printable(line).rstrip() for line in lines)
@@ -31,25 +31,25 @@ def shown_lines(log: str) -> list[str]:
 
 def latest_line(log: str) -> str:
     """What a starting site has printed last. A log goes on after the end of an earlier start."""
-    lines = shown_lines(log)
+    lines = terminal_lines(log)
     return lines[-1] if lines and " has ended on " not in lines[-1] else "starting"
 
 
-def own_last_lines(log: str) -> str:
+def last_command_lines(log: str) -> str:
     """The last lines that the command has printed since its last start, such as test results."""
     _, is_restarted, last_start = log.rpartition(STARTING_AGAIN)
     if is_restarted:
         log = last_start.partition("\n")[2]
-    lines = [line for line in shown_lines(log) if not _OURS.search(line)]
+    lines = [line for line in terminal_lines(log) if not _OURS.search(line)]
     return "\n".join(lines[-NUM_LAST_LINES:])
 
 
-def crash_in(log: str, why: str) -> str:
+def crash_excerpt(log: str, why: str) -> str:
     """The lines before the command's last end, which the supervisor has logged as `why`."""
     if why and why in log:
         log = log.rpartition(why)[0].rpartition("\n")[0]
     own = _without_launchers_tracebacks(log)
-    output = "\n".join(shown_lines(own)[-NUM_LINES:])
+    output = "\n".join(terminal_lines(own)[-NUM_LINES:])
     # A process that is killed prints no traceback. Only its launcher says how it has ended.
     signal = _FATAL_SIGNAL.search(log.removeprefix(own))
     if signal is None or TRACEBACK in output:

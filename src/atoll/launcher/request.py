@@ -33,18 +33,18 @@ from atoll.launcher.config.run_folder import (
     refuse_taken,
 )
 from atoll.launcher.config.sites import SYNCER, SitesFile
-from atoll.launcher.earlier_model import note_in
+from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.experiment import Experiment
+from atoll.launcher.health import REPEAT
 from atoll.launcher.node.part import Part
 from atoll.launcher.parts import Places
-from atoll.launcher.survey import recorded_places
-from atoll.launcher.verdict import REPEAT
+from atoll.launcher.placement import recorded_places
 from atoll.syncer.settings import SyncerSettings
 
 
 @dataclass(frozen=True)
-class Wanted:
+class LaunchRequest:
     """A run file, its folder, and the options of the command."""
 
     file: SitesFile
@@ -117,7 +117,7 @@ class Wanted:
         """Add what a run takes over from the one that it continues. No run file says that."""
         start: StartSetting
         if (model := self.model_to_send) is not None:
-            note = note_in(model)
+            note = read_note(model)
             # By its weights, the model would now count as pretrained, and learn more slowly.
             start = "new" if note.merges_as_new else "auto"
             done, training = note.share_done, note.training
@@ -190,7 +190,7 @@ class Wanted:
         delete_file(folder.was_fetched)
         if self.earlier_model is not None:
             write_whole(folder.earlier_model, str(self.earlier_model.absolute()))
-            note = note_in(self.earlier_model)
+            note = read_note(self.earlier_model)
             if note.account.at and note.share_done < 1:  # the summary covers the whole run
                 account = msgspec.json.encode(note.account.continued_at(time.time()))
                 write_whole(folder.earlier_account, account.decode())

@@ -32,7 +32,7 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import PartState, syncers_store
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
-from atoll.launcher.parts import Places, at_once, hosts_for_syncer
+from atoll.launcher.parts import Places, hosts_for_syncer, in_parallel
 
 
 class LeftOff(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
     return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
 
 
-class Survey:
+class PlaceSurvey:
     """What places have of a run. Each is asked once."""
 
     def __init__(self, places: Places, folder: RunFolder) -> None:
@@ -96,7 +96,9 @@ class Survey:
             except EngineError as error:
                 self.silent[on] = error
 
-        at_once(ask_one, [on for on in dict.fromkeys(places) if on not in self.found | self.silent])
+        in_parallel(
+            ask_one, [on for on in dict.fromkeys(places) if on not in self.found | self.silent]
+        )
 
     def ask_all(self, file: SitesFile) -> None:
         """Ask the file's places, and those where the run may still have parts."""
@@ -210,7 +212,7 @@ class Survey:
         sites = [self._places[on] for on in {site.on for site in file.sites} if on in self.found]
         num_reached: dict[str, int] = {}
         for on in with_ssh:
-            num_reached[on] = sum(at_once(self._places[on].is_reached_by, sites))
+            num_reached[on] = sum(in_parallel(self._places[on].is_reached_by, sites))
             if num_reached[on] == len(sites):
                 break
         return max(num_reached, key=num_reached.__getitem__)

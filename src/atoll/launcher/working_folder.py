@@ -38,7 +38,7 @@ class PackedWork(NamedTuple):
     withheld: list[Path]
 
 
-def pack_work(folder: Path, commands: str = "") -> PackedWork:
+def pack_working_folder(folder: Path, commands: str = "") -> PackedWork:
     """Pack the folder for sites that run `commands`. Raises SettingsError if it is too large."""
     ignored, words = _ignored_in(folder), re.findall(r"[\w./-]+", commands)
     named = {Path(word) for word in words}

@@ -23,7 +23,7 @@ from atoll.common.links.transfer_threads import Connection
 from atoll.common.links.transport import TileUpload, Transport
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.interface import Body
-from atoll.launcher.earlier_model import note_in, open_tensors
+from atoll.launcher.earlier_model import open_tensors, read_note
 from atoll.learner.run_terms import FirstContact
 from atoll.tensors import Layout
 from atoll.tensors.tile_files import TileFile
@@ -39,7 +39,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
 
     `invite` has to be an operator's. Raises LinkError or SettingsError.
     """
-    note, endpoint = note_in(model), endpoint_of(invite)
+    note, endpoint = read_note(model), endpoint_of(invite)
     earlier = Layout.from_dict(note.layout)
     with ExitStack() as stack:
         tensors = open_tensors(model, note, stack)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import atoll
 from atoll.launcher import scripts
 from atoll.launcher.node.part import AtollCopy, python_command_of
-from atoll.launcher.work import pack_private
+from atoll.launcher.working_folder import pack_private
 
 
 class Package(NamedTuple):

@@ -22,7 +22,7 @@ REPEAT = "repeat this command"
 """How `atoll up` tells its user to run it again."""
 UNKNOWN = "unknown"
 STARTING = ("setting_up", "starting", "restarting")
-OLD_S = 5.0
+STALE_S = 5.0
 """A status is old once the syncer has been silent for this long."""
 
 
@@ -40,12 +40,12 @@ def best_checkpoint(states: Mapping[str, PartState]) -> tuple[str, str] | None:
     return (found[min(found)], printable(min(found).path)) if found else None
 
 
-def shown_time(at: float) -> str:
+def format_time(at: float) -> str:
     """A time of day, for a run that may last a week."""
     return time.strftime("%d %b %H:%M", time.localtime(at))
 
 
-def with_mending(status: Status, states: Mapping[str, PartState], repeat: str) -> Status:
+def with_restarts_noted(status: Status, states: Mapping[str, PartState], repeat: str) -> Status:
     """A current status, whose advice is only for what won't mend itself."""
     if "health" not in status:
         return status
@@ -67,13 +67,13 @@ def _is_coming(state: PartState | None) -> bool:
     return state.phase == "waiting" or state.node.stage in STARTING
 
 
-def as_unknown(
+def with_unknown_health(
     status: Status, states: Mapping[str, PartState], syncer_on: str, repeat: str
 ) -> Status:
     """The last status of a run whose syncer is silent: since when, and what to do."""
     own = LastHeard(status.get("health", {}).get("progress", 0.0), account=account_in(status))
     heard = max(own, last_heard(states), key=lambda each: each.account.at)
-    since = f" since {shown_time(heard.account.at)}" if heard.account.at else ""
+    since = f" since {format_time(heard.account.at)}" if heard.account.at else ""
     why = f"no news of the run{since}. {_what_to_do(states, syncer_on, repeat)}"
     return status | {"health": HealthStatus(state=UNKNOWN, why=why, progress=heard.progress)}
 
