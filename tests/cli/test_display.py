@@ -97,7 +97,7 @@ def shown(**changes: Any) -> str:
 
 def test_report_shows_goodput_and_repeated_items() -> None:
     assert "62.5% of the sites' time went into merged steps" in shown()
-    assert "1 whole pass, 17 items repeated" in shown(data_passes=1, repeated_items=17)
+    assert "1 full epoch, 17 samples repeated" in shown(data_passes=1, repeated_items=17)
     assert "repeated" not in shown()
 
 
@@ -141,7 +141,7 @@ def test_sites_with_the_same_data_share_a_line() -> None:
     seen: Any = {"a": site, "b": site, "c": site | {"data": "#y", "counted": 40.0, "passes": 0.0}}
     assert data_lines({"seen": seen, "by_shares": True}) == [
         (
-            "the model has seen 60 steps of the data of a, b (as many rows as 1.0 passes), "
+            "the model has seen 60 steps of the data of a, b (equivalent to 1.0 epochs), "
             "60% of its training"
         ),
         "the model has seen 40 steps of the data of c, 40% of its training",

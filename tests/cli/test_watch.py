@@ -95,7 +95,7 @@ def test_watch_shows_state_learners_and_traffic():
     for words in (
         f"run 'reef' stopped for 90 s, 24%, last merge 95 s ago\n{WAITING}",
         "1 of 2 sites live, 12 merges",
-        "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 rows repeated",
+        "250 k tokens, 96% merged, 1,234/s; 2.5 MB up, 1.0 MB down; 1,234 samples repeated",
     ):
         assert words in text
     assert "not answered" not in text
@@ -167,7 +167,7 @@ def test_a_run_is_watched_under_tls_through_a_restart_of_its_syncer(tmp_path, ca
         assert watch(folder.invite, "--save", tmp_path / "page.html") == 0
         assert "waiting for the first site" in (tmp_path / "page.html").read_text()
         assert watch(folder.invite, "--save", tmp_path / "nowhere" / "page.html") == 2
-        assert "can't write the page" in capsys.readouterr().err
+        assert "can't write the dashboard" in capsys.readouterr().err
         stranger = invite_to("reef", watcher.invite.addresses, watcher.invite.ca_pem, new_secret())
         write_invite(tmp_path / "stranger.invite", stranger)
         assert watch(tmp_path / "stranger.invite", "--once") == 2

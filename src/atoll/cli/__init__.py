@@ -1,7 +1,7 @@
 """The command line: `atoll <command>`. One file per command, loaded only when it is called.
 
 To add a command `watch`, write `atoll/cli/watch.py` with a function `watch` whose parameters are
-`Annotated[..., typer.Option(...)]`, and add its line to `COMMANDS`. `atoll --help` only reads that
+`Annotated[..., typer.Option(...)]`, and add its line to `GROUPS`. `atoll --help` only reads that
 table and loads no command. `atoll watch --help` does load the file, so import slow packages (torch)
 inside the function.
 
@@ -39,12 +39,12 @@ from atoll.errors import is_temporary
 
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
-        "demo": "Train at three sites, kill one, and watch the run heal.",
+        "demo": "Train at three sites, kill one, and watch the run recover.",
         "up": "Start a whole run: here, over SSH, on Slurm, Kubernetes or Ray, or in clouds.",
         "ls": "List the runs in this folder, and what is still running.",
         "watch": "Show how a run is doing, and what to do if something is wrong.",
-        "logs": "Show what a site or the syncer of `atoll up` has printed.",
-        "down": "End a run, fetch its model and files, and remove what Atoll has made.",
+        "logs": "Show the output of a site or syncer that `atoll up` has started.",
+        "down": "End a run, download its model and files, and clean up.",
     },
     "Start each part yourself": {
         "init": "Prepare a run: run file, certificates, invite.",
@@ -58,7 +58,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
         "doctor": "Check whether this machine is ready.",
     },
     "When something goes wrong": {
-        "remove": "Go on without a site that won't come back, or cancel its invites.",
+        "remove": "Continue without a site that won't come back, or revoke its invites.",
         "rollback": "Return to an earlier snapshot of the model.",
         "move": "Move a run into a bucket or a shared folder.",
     },
@@ -66,7 +66,7 @@ GROUPS: Final[dict[str, dict[str, str]]] = {
 """Every command and its line in `atoll --help`, in the order shown there."""
 COMMANDS: Final = {name: line for group in GROUPS.values() for name, line in group.items()}
 HIDDEN: Final = ("part", "relay", "learner", "chaos", "verify")
-"""Commands that only Atoll itself calls, or those who work on it."""
+"""Commands that `atoll --help` doesn't list: they are for Atoll itself and its developers."""
 OTHER_FOLDER = "use a folder that you can write to"
 FREE_SPACE = "free some disk space, or use another disk"
 DISK_FIXES: Final[dict[int | None, str]] = {
@@ -82,10 +82,11 @@ DISK_FIXES: Final[dict[int | None, str]] = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and turn errors into messages and exit codes."""
-    everything = list(sys.argv[1:] if argv is None else argv)
-    arguments = list(takewhile(lambda word: word != "--", everything))  # the rest isn't ours
+    command_line = list(sys.argv[1:] if argv is None else argv)
+    # Everything after "--" is the user's training command, which may have a --json of its own.
+    arguments = list(takewhile(lambda word: word != "--", command_line))
     try:
-        build_app(arguments)(args=everything, prog_name="atoll")
+        build_app(arguments)(args=command_line, prog_name="atoll")
     except KeyboardInterrupt:
         return 130
     except OSError as error:
@@ -93,25 +94,29 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         path = f"{error.filename}: " if error.filename else ""
         fix = DISK_FIXES[error.errno]
-        _report(arguments, error, f"{path}{error.strerror}", fix)
+        _print_error(arguments, error, f"{path}{error.strerror}", fix)
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         return 1 if is_full else 2  # whatever filled the disk may clean up again
     except Exception as error:  # print our own errors; any other is a bug, so keep its traceback
         if not is_users_mistake(error):
             raise
-        _report(arguments, error, str(error), str(getattr(error, "fix", "")))
+        _print_error(arguments, error, str(error), str(getattr(error, "fix", "")))
         return 1 if is_temporary(error) else 2
     return 0
 
 
-def _report(arguments: list[str], error: Exception, message: str, fix: str) -> None:
-    """Print an error. `fix` is empty if the message includes one."""
+def _print_error(arguments: list[str], error: Exception, message: str, fix: str) -> None:
+    """Print an error, as text or as JSON. `fix` is empty if the message already includes the fix.
+
+    An error may have two more attributes: `table` has lines to print below the message, and
+    `output` is what a failed subprocess printed.
+    """
     if "--json" in arguments:
         kind, message = type(error).__name__, "\n".join([message, *getattr(error, "table", ())])
         print_json({"error": {"kind": kind, "message": message, "fix": fix}})
     else:
         output = str(getattr(error, "output", "")).rstrip()
-        if output:  # of a command that has failed
+        if output:
             print(*(f"  | {line}" for line in output.splitlines()[-30:]), sep="\n", file=sys.stderr)
         print("atoll:", *message.split(), file=sys.stderr)  # on one line
         for row in getattr(error, "table", ()):
@@ -120,8 +125,12 @@ def _report(arguments: list[str], error: Exception, message: str, fix: str) -> N
             print(f"  fix: {fix}", file=sys.stderr)
 
 
-class _WithUsersCommand(TyperCommand):
-    """Its arguments end with the user's own command, whose options aren't ours."""
+class _CommandWithTrainingCommand(TyperCommand):
+    """For `atoll up` and `atoll run`, whose arguments end with the user's training command.
+
+    Without `--` before the training command, its options are parsed as Atoll's. This class adds
+    that hint to the error for an unknown option.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         has_dashes = "--" in args
@@ -134,7 +143,7 @@ class _WithUsersCommand(TyperCommand):
 
 
 def build_app(arguments: Sequence[str]) -> typer.Typer:
-    """The typer application. It loads only the command that is in `arguments`."""
+    """Build the typer application. Only the command named in `arguments` is imported."""
     app = typer.Typer(
         help="Train one model on machines in different places.",
         no_args_is_help=True,
@@ -143,14 +152,14 @@ def build_app(arguments: Sequence[str]) -> typer.Typer:
         pretty_exceptions_enable=False,
     )
     app.callback()(_options)
-    named = next((argument for argument in arguments if argument in (*COMMANDS, *HIDDEN)), "")
-    if named in HIDDEN:
-        app.command(named, hidden=True)(load(named))
+    requested = next((argument for argument in arguments if argument in (*COMMANDS, *HIDDEN)), "")
+    if requested in HIDDEN:
+        app.command(requested, hidden=True)(load(requested))
     for group, commands in GROUPS.items():
         for name, line in commands.items():
-            function = load(name) if name == named else _not_loaded
+            function = load(name) if name == requested else _not_loaded
             text = _help_of(function)
-            kind = _WithUsersCommand if name in ("up", "run") else TyperCommand
+            kind = _CommandWithTrainingCommand if name in ("up", "run") else TyperCommand
             app.command(name, cls=kind, short_help=line, help=text, rich_help_panel=group)(function)
     return app
 
@@ -169,11 +178,12 @@ def load(name: str) -> Callable[..., Any]:
 
 def is_users_mistake(error: Exception) -> bool:
     """Whether the error is one of our own classes, whose messages are written for the user."""
-    ours = type(error).__module__.partition(".")[0] == "atoll"
-    return ours and not isinstance(error, AssertionError)
+    is_ours = type(error).__module__.partition(".")[0] == "atoll"
+    return is_ours and not isinstance(error, AssertionError)
 
 
 def _not_loaded() -> None:
+    # A stand-in for a command that is listed in the help, but isn't imported.
     raise AssertionError("typer ran a command that isn't on the command line")
 
 

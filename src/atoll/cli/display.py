@@ -1,4 +1,11 @@
-"""Shows a run in the terminal: its incidents, its current state, and the final report."""
+"""The terminal display of `atoll up`, `atoll demo` and `atoll chaos`.
+
+`RunDisplay` follows a run on standard error. It prints each *incident* (something that happened to
+a process, such as a crash) once, and keeps a live view of the run's state below the incidents. If
+standard error is redirected, it prints a line for every 10% of progress instead of the live view.
+
+`show_report` prints the final report of a demo or a chaos test.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +32,7 @@ from atoll.launcher.progress import Progress
 BAR_COLUMNS = 30
 SITE_STATES = {LIVE: "training", BUSY: "pausing", AWAY: "away"}
 LAST_LINE_S = 10.0
-"""A file gets the last line of a starting site at most this often."""
+"""With redirected output, a starting site's latest output line is printed at most this often."""
 
 
 class RunDisplay:
@@ -34,42 +41,47 @@ class RunDisplay:
     def __init__(self) -> None:
         self.console = Console(stderr=True)
         self._live = Live(console=self.console, refresh_per_second=2)
-        self._seen, self._tenths = 0, -1
-        self._stage, self._why_unknown = StartupStage(""), ""
-        self._printed: dict[str, tuple[str, float]] = {}
-        """Each site's last line in a file, and when it was printed."""
+        self._stage = StartupStage("")
+        self._num_incidents_shown = 0
+        # The remaining fields keep redirected output from repeating itself.
+        self._printed_tenths: int | None = None
+        """The progress in the last progress line, in tenths of the run."""
+        self._why_unknown = ""
+        """The last printed reason why the run's state is unknown."""
+        self._printed_lines: dict[str, tuple[str, float]] = {}
+        """By site: the last output line that was printed, and when."""
 
     def show(self, progress: Progress) -> None:
         """Print new incidents, and update the state below them."""
-        for incident in progress.incidents[self._seen :]:
+        for incident in progress.incidents[self._num_incidents_shown :]:
             line = Table.grid(padding=(0, 2))
             at = Text(f"{short_duration(incident.at_s):>6}", style="yellow")
             line.add_row(at, Text(f"{incident.name} {incident.what}".lstrip()))
             self.console.print(line)
             for printed in incident.output.splitlines():
                 self.console.print(Text(f"  | {printed}"), soft_wrap=True)
-            self._seen += 1
+            self._num_incidents_shown += 1
         if not progress.status:
             self.show_stage(progress.doing)
             return
         self._live.update(view(progress), refresh=True)
         if not self.console.is_terminal:
             self._print_last_lines(progress)
-            self._print_tenth(progress)
+            self._print_progress_line(progress)
 
     def _print_last_lines(self, progress: Progress) -> None:
+        """Print the latest output line of each site that is still starting, if it has changed."""
         for name, line in progress.last_lines.items():
-            before, printed_s = self._printed.get(name, ("", -math.inf))
+            before, printed_s = self._printed_lines.get(name, ("", -math.inf))
             if line != before and time.monotonic() > printed_s + LAST_LINE_S:
-                self._printed[name] = (line, time.monotonic())
+                self._printed_lines[name] = (line, time.monotonic())
                 self.console.print(Text(f"{name} | {line}"), soft_wrap=True)
 
-    def _print_tenth(self, progress: Progress) -> None:
-        """A file gets no live display, but a line per tenth, from when the time left is known."""
+    def _print_progress_line(self, progress: Progress) -> None:
+        """Print a line for each tenth of the run. The line for 0% waits for a time estimate."""
         tenths, left_s = int(10 * progress.share), progress.health.get("left_s")
-        is_first = self._tenths < 0
-        if is_first and tenths == 10:
-            return  # it had ended before, and is about to become longer or to be summed up
+        if self._printed_tenths is None and tenths == 10:
+            return  # the run had already ended: the command will extend it, or print its summary
         if progress.health.get("state") == "unknown":
             if progress.health["why"] != self._why_unknown:
                 self._why_unknown = progress.health["why"]
@@ -77,9 +89,9 @@ class RunDisplay:
             return
         if progress.status.get("length") == "unknown":
             return
-        if tenths == self._tenths or (tenths == 0 and left_s is None):
+        if tenths == self._printed_tenths or (tenths == 0 and left_s is None):
             return
-        self._tenths = tenths
+        self._printed_tenths = tenths
         line = f"{int(100 * progress.share)}% of the run is done"
         line = ", ".join([line, *_time_and_loss(progress)])
         why = progress.health.get("why")
@@ -122,13 +134,13 @@ class StartupStage:
 
 
 def view(progress: Progress) -> Group:
-    """The state with a progress bar, the reason for that state, the sites, and the figures."""
+    """The live view: the state with a progress bar, the reason, the sites, and the metrics."""
     health = progress.health
     state = str(health.get("state", "starting"))
-    first = Table.grid(padding=(0, 2))
+    top_row = Table.grid(padding=(0, 2))
     for is_bar in (False, True, False, False):
-        first.add_column(no_wrap=not is_bar)  # in a narrow terminal only the bar shrinks
-    first.add_row(
+        top_row.add_column(no_wrap=not is_bar)  # in a narrow terminal only the bar shrinks
+    top_row.add_row(
         Text(state, style=HEALTH_COLOURS.get(state, "bold")),
         ProgressBar(total=1.0, completed=progress.share, width=BAR_COLUMNS),
         "" if progress.status.get("length") == "unknown" else f"{progress.share:4.0%}",
@@ -136,12 +148,13 @@ def view(progress: Progress) -> Group:
     )
     why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
     last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
-    current = [] if state == "unknown" else metric_lines(progress.status)
-    lines = map(truncated, [*_site_lines(progress), *current, *last_lines])
-    return Group(first, *([Text(why)] if why else []), *lines)
+    metrics = [] if state == "unknown" else metric_lines(progress.status)
+    lines = map(truncated, [*_site_lines(progress), *metrics, *last_lines])
+    return Group(top_row, *([Text(why)] if why else []), *lines)
 
 
 def _site_lines(progress: Progress) -> list[str]:
+    """A line for each site: what it is doing, its share of the training, its speed and loss."""
     if is_at_rest(progress.status):
         return []
     is_known = progress.health.get("state") != "unknown"
@@ -163,11 +176,12 @@ def _site_lines(progress: Progress) -> list[str]:
 
 
 def _time_and_loss(progress: Progress) -> list[str]:
+    """Phrases for the time left and the losses, such as ["6 min left", "loss 2.31"]."""
     if progress.health.get("state") == "unknown":
         return []
     left_s = progress.health.get("left_s")
     words = [f"{short_duration(left_s)} left"] if left_s is not None else []
-    if not math.isnan(progress.loss):  # the demo measures it by itself
+    if not math.isnan(progress.loss):  # only a demo evaluates the merged model itself
         return [*words, f"held-out {progress.loss:.3f}"]
     for label, names in (("loss", ("loss",)), ("held-out", HELD_OUT)):
         loss = progress.sites_mean(*names)
@@ -177,8 +191,9 @@ def _time_and_loss(progress: Progress) -> list[str]:
 
 
 def show_report(console: Console, report: Report) -> None:
-    """Print the report as a table."""
+    """Print the final report as a table. `Report` explains the metrics."""
     table = Table(title=f"run '{report.run}'", title_justify="left", show_header=False)
+    # `bytes_data_parallel` is the traffic in one direction.
     ratio = 2 * report.bytes_data_parallel / max(1, report.bytes_up + report.bytes_down)
     worse = f", WORSE than its best, {report.loss_best:.3f}" if report.is_ruined else ""
     loss = f"{report.loss_first:.3f} -> {report.loss_last:.3f} nats per token{worse}"
@@ -216,12 +231,15 @@ def _goodput(report: Report) -> str:
 def _data(report: Report) -> str:
     if not report.data_passes and not report.repeated_items:
         return report.data
-    passes = "1 whole pass" if report.data_passes == 1 else f"{report.data_passes} whole passes"
-    return f"{report.data}; {passes}, {report.repeated_items:,} items repeated"
+    epochs = "1 full epoch" if report.data_passes == 1 else f"{report.data_passes} full epochs"
+    return f"{report.data}; {epochs}, {report.repeated_items:,} samples repeated"
 
 
 def _faults(report: Report) -> str:
-    """The number of healed faults, then a line for each kind of fault."""
+    """The number of healed faults, then a line for each kind of fault.
+
+    A fault has *healed* once new work from its target was merged. A negative time means never.
+    """
     if not report.fault_list:
         return "none"
     kinds: dict[str, list[Fault]] = {}

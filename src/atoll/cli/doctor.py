@@ -1,7 +1,10 @@
 """`atoll doctor`: check whether this machine is ready for a run.
 
-It changes nothing on this machine. To check a bucket, it writes a few small files there and deletes
-them. To check a device, it makes a small run in a temporary folder.
+Each check returns a `Finding`. Torch, the disk and TCP congestion control are always checked; a
+bucket and a device (such as a GPU) only on request.
+
+The command leaves nothing behind. To check a bucket, it writes a few small files there and deletes
+them. To check a device, it trains a small run in a temporary folder.
 """
 
 from __future__ import annotations
@@ -36,9 +39,11 @@ from atoll.tensors.sizes import DISK_SHARE, Needs
 if TYPE_CHECKING:
     from atoll.demo.device_trial import Timed
 
-BUG = "please report this, with this output"
+PLEASE_REPORT = "please report this, with this output"
 LITTLE_DISK_BYTES = 5_000_000_000
-PROBES = 7
+"""Less free disk space than this gets a warning."""
+NUM_PROBES = 7
+"""How many files are written to a bucket to measure its median latency."""
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "red"}
 
@@ -62,7 +67,7 @@ def doctor(
         str, typer.Option(help="Also train on this device, such as cuda. Works under torchrun too.")
     ] = "",
     params: Annotated[
-        float, typer.Option(min=1e3, max=1e13, help="With --device: the size of your model.")
+        float, typer.Option(min=1e3, max=1e13, help="With --device: your model's parameter count.")
     ] = 7e9,
     as_json: AsJson = False,
 ) -> None:
@@ -77,7 +82,7 @@ def doctor(
         findings += examine_device(device, int(params), directory)
     is_ready = all(finding.status != "fail" for finding in findings)
     if device and os.environ.get("RANK", "0") != "0":
-        return  # the first process reports
+        return  # under torchrun, only rank 0 prints
     if as_json:
         rows = [asdict(finding) for finding in findings]
         print_json({"command": "doctor", "ok": is_ready, "findings": rows})
@@ -88,18 +93,18 @@ def doctor(
 
 
 def examine(directory: Path) -> list[Finding]:
-    """Run all checks on this machine."""
+    """Run the checks that need no options."""
     return [examine_torch(), examine_disk(directory), examine_congestion_control()]
 
 
 def examine_place(place: str) -> Finding:
-    """Check whether a run can be stored in this place, and how long requests take."""
+    """Check whether a run can be stored in this bucket or shared folder, and time its requests."""
     times: dict[str, list[float]] = {"write": [], "read": [], "list": []}
     try:
         address = checked_place(place)
         blobs = store_at(f"{address}/atoll-doctor")
         check_store(blobs)
-        names = [f"probe/{secrets.token_hex(8)}" for _ in range(PROBES)]
+        names = [f"probe/{secrets.token_hex(8)}" for _ in range(NUM_PROBES)]
         for name in names:
             for what, request in (
                 ("write", partial(blobs.create, name, b"?")),
@@ -121,7 +126,11 @@ def examine_place(place: str) -> Finding:
 
 
 def examine_device(name: str, params: int, directory: Path) -> list[Finding]:
-    """Train on a device beside the CPU, and work out what a model of this size would cost here."""
+    """Check training on a device, and estimate Atoll's overhead for `params` parameters.
+
+    The check is a small run with two sites, one on the device and one on the CPU. Both must end
+    with exactly the same model, and the loss must fall to less than a quarter.
+    """
     from atoll.common.links import LinkError
     from atoll.demo import device_trial as trial
 
@@ -133,19 +142,30 @@ def examine_device(name: str, params: int, directory: Path) -> list[Finding]:
             timed, free_bytes = trial.time_stages(device, params), trial.free_device_bytes(device)
     except (LinkError, ValueError, RuntimeError) as error:
         return [Finding("device", "fail", str(error))]
-    size = int(os.environ.get("WORLD_SIZE", "1"))
-    losses = f"{size} x {device.type}: loss {trained.first_loss:.2f} -> {trained.last_loss:.3f}"
+    world_size = int(os.environ.get("WORLD_SIZE", "1"))
+    losses = (
+        f"{world_size} x {device.type}: loss {trained.first_loss:.2f} -> {trained.last_loss:.3f}"
+    )
     if trained.digest != cpu_digest:
-        run = Finding("device", "fail", losses, f"its model differs from the CPU's: {BUG}")
+        training = Finding(
+            "device", "fail", losses, f"its model differs from the CPU's: {PLEASE_REPORT}"
+        )
     elif not trained.last_loss < trained.first_loss / 4:
-        run = Finding("device", "fail", losses, f"the run's model didn't learn: {BUG}")
+        training = Finding(
+            "device", "fail", losses, f"the run's model didn't learn: {PLEASE_REPORT}"
+        )
     else:
-        note = "after a restart and an evaluation, it ends with the same bits as the CPU's site"
-        run = Finding("device", "ok", losses, note)
-    needs = needs_per_gpu(params, ProtocolSettings().for_model(params).P, size, 4, "int4")
-    num_here = int(os.environ.get("LOCAL_WORLD_SIZE", size))
-    memory = _memory(needs, num_here, free_bytes)
-    return [run, _speed(timed, params), memory, _copy(num_here * needs.disk, directory)]
+        note = "after a restart and an evaluation, its final model is bit-identical to the CPU's"
+        training = Finding("device", "ok", losses, note)
+    num_fragments = ProtocolSettings().for_model(params).P
+    needs = needs_per_gpu(params, num_fragments, world_size, value_bytes=4, codec="int4")
+    num_local = int(os.environ.get("LOCAL_WORLD_SIZE", world_size))
+    return [
+        training,
+        _examine_speed(timed, params),
+        _examine_memory(needs, num_local, free_bytes),
+        _examine_disk_for_copy(num_local * needs.disk, directory),
+    ]
 
 
 def _progress(doing: str) -> None:
@@ -153,12 +173,17 @@ def _progress(doing: str) -> None:
         print(f"{doing}...", file=sys.stderr, flush=True)
 
 
-def _speed(timed: Timed, params: int) -> Finding:
+def _examine_speed(timed: Timed, params: int) -> Finding:
+    """Atoll's time per round of H steps, scaled up to a model with `params` parameters.
+
+    In a round, a site *cuts* each fragment of the model (copies and encodes its update) and
+    *installs* the merged version. If H steps take less time than that, rounds get longer.
+    """
     round_s, H = (timed.cut_s + timed.install_s) * params, ProtocolSettings().H
     stages = ", ".join(f"{name} {stage_s * params:.1f}" for name, stage_s in timed.stages_s.items())
     value = (
         f"{params:.3g} parameters: a round needs {round_s:.1f} s (cuts {timed.cut_s * params:.1f}, "
-        f"installs {timed.install_s * params:.1f})\nprocessor seconds in rank 0: {stages}"
+        f"installs {timed.install_s * params:.1f})\nCPU seconds in rank 0: {stages}"
         f"\nshortest step: {round_s / H:.2f} s with H = {H}"
     )
     note = "scaled up from one fragment. With faster steps, this site is merged less often"
@@ -167,26 +192,27 @@ def _speed(timed: Timed, params: int) -> Finding:
     return Finding("speed", "ok", value, note)
 
 
-def _memory(needed: Needs, here: int, free_device_bytes: int | None) -> Finding:
-    """`needed` is for each of the processes that are `here`."""
+def _examine_memory(needed: Needs, num_local: int, free_device_bytes: int | None) -> Finding:
+    """Check the free memory for `num_local` processes on this machine, which each need `needed`."""
     free_bytes = free_memory_bytes()
     value = (
-        f"host {needed.host * here / 1e9:.1f} GB of {free_bytes / 1e9:.1f} free "
-        f"({needed.pinned * here / 1e9:.1f} pinned), each device {needed.device / 1e9:.1f} GB"
+        f"host {needed.host * num_local / 1e9:.1f} GB of {free_bytes / 1e9:.1f} free "
+        f"({needed.pinned * num_local / 1e9:.1f} pinned), each device {needed.device / 1e9:.1f} GB"
     )
     value += "" if free_device_bytes is None else f" of {free_device_bytes / 1e9:.1f} free"
     note = "calculated for sharded fp32 weights, on top of what training needs"
-    if needed.host * here > free_bytes or needed.device > (free_device_bytes or math.inf):
+    if needed.host * num_local > free_bytes or needed.device > (free_device_bytes or math.inf):
         return Finding("memory", "warn", value, f"{note}. Too little to train all of these weights")
     return Finding("memory", "ok", value, note)
 
 
-def _copy(needed_bytes: int, directory: Path) -> Finding:
+def _examine_disk_for_copy(needed_bytes: int, directory: Path) -> Finding:
+    """Check the disk space for a site's optional copy of the model, which speeds up restarts."""
     free_bytes = free_disk_bytes(directory)
     value = f"{needed_bytes / 1e9:.1f} GB of disk, of {free_bytes / 1e9:.1f} free"
     if needed_bytes > DISK_SHARE * free_bytes:
-        note = f"with less than {needed_bytes / DISK_SHARE / 1e9:.1f} GB free, a site keeps none"
-        return Finding("model's copy", "warn", value, f"{note}, and a restart downloads it all")
+        note = f"with less than {needed_bytes / DISK_SHARE / 1e9:.1f} GB free, a site keeps no copy"
+        return Finding("model's copy", "warn", value, f"{note}, and a restart downloads the model")
     return Finding("model's copy", "ok", value)
 
 

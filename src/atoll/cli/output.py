@@ -1,4 +1,8 @@
-"""How commands print JSON, tables and logs, and the arguments that several of them take."""
+"""What all commands share: common arguments and options, and helpers for JSON, tables and logs.
+
+Each `Annotated` alias below is a typer argument or option. A command uses the alias as the type of
+a parameter, so that its spelling and help are the same everywhere.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,19 @@ import typer
 from rich.console import Console
 
 
-def _run_argument(text: str) -> Any:
-    """An argument that is a path, or else the name of a run that `atoll up` has started."""
+def _run_argument(help_text: str) -> Any:
+    """A typer argument that takes a path, or the name of a run that `atoll up` has started.
+
+    A name is replaced by the run's folder: `reef` becomes `.atoll/runs/reef`.
+    """
 
     def resolve(path: Path) -> Path:
         # Deferred, because --help must be quick.
         from atoll.core.settings import SettingsError
         from atoll.launcher.config.run_folder import RunFolder, folder_named, folders_here
 
-        if len(path.parts) != 1 or path.is_file() or RunFolder(path).invite.exists():
+        is_single_word = len(path.parts) == 1
+        if not is_single_word or path.is_file() or RunFolder(path).invite.exists():
             return path
         named = folder_named(path.name)
         if named.invite.exists():
@@ -31,9 +39,11 @@ def _run_argument(text: str) -> Any:
             raise SettingsError(f"there is no run {path}. The runs here are: {', '.join(others)}")
         return path
 
-    return typer.Argument(help=text, callback=resolve)
+    return typer.Argument(help=help_text, callback=resolve)
 
 
+# The ways to name a run. They differ in the access that a command needs: the run's secret, an
+# operator's rights, read access, the syncer's settings, the recordings, or the launcher's records.
 OwnedRun = Annotated[Path, _run_argument("The run's name or its own folder.")]
 OperatedRun = Annotated[Path, _run_argument("The run's name or folder, or an operator's invite.")]
 WatchedRun = Annotated[Path, _run_argument("The run's name, folder, invite or bucket.")]
@@ -44,8 +54,8 @@ WaitsForOptimizer = Annotated[
     bool,
     typer.Option(
         "--wait-for-optimizer",
-        help="Don't stop a command that updates weights without a torch optimizer, because that is "
-        "only a preparation.",
+        help="Keep waiting for a torch optimizer if the command first updates its weights without "
+        "one, as a preparation. Normally such a command is stopped.",
     ),
 ]
 RunDir = Annotated[
@@ -53,13 +63,16 @@ RunDir = Annotated[
 ]
 SitePlaces = Annotated[
     list[str] | None,
-    typer.Option("--site", metavar="PLACE", help="Without the run's folder: look for it here."),
+    typer.Option("--site", metavar="PLACE", help="Where to find the run if its folder is lost."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines, then the report.")]
-OpensDashboard = Annotated[bool, typer.Option("--open", help="Open the run's page in a browser.")]
+OpensDashboard = Annotated[
+    bool, typer.Option("--open", help="Open the run's dashboard in a browser.")
+]
 
 REDIRECTED_COLUMNS: Final = 110
+"""The minimum width for tables when the output goes to a file or a pipe."""
 
 
 def print_json(document: Mapping[str, Any]) -> None:

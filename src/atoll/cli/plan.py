@@ -1,11 +1,19 @@
-"""`atoll plan`: predict the rounds, the speed and the cost of a run at several sites."""
+"""`atoll plan`: predict the rounds, the speed and the cost of a run at several sites.
+
+The user describes the sites with options, or in a TOML file. `simulator/prediction.py` makes the
+`Prediction`, and this module prints it as a table or as JSON. Nothing is started.
+
+Each site trains for H steps per *round*. In a round, the *syncer* (the run's coordinator) merges
+all the sites' updates once. Slow links need longer rounds. *Goodput* is the share of the sites'
+time that goes into steps that are merged.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 from rich.table import Table
@@ -37,11 +45,14 @@ def plan(
     step_s: Annotated[
         float,
         typer.Option(
-            help="Seconds per step of the config. Required without a file.", show_default=False
+            help="Seconds per step with your training config. Required without a file.",
+            show_default=False,
         ),
     ] = 0.0,
     gpus: Annotated[int, typer.Option(min=1, help="GPUs per site.")] = 8,
-    step_tokens: Annotated[str, typer.Option(help="Tokens per step of the config.")] = "1M",
+    step_tokens: Annotated[
+        str, typer.Option(help="Tokens per step with your training config.")
+    ] = "1M",
     up_mbit_s: Annotated[float, typer.Option(help="Upload speed of a site; 0: no limit.")] = 1000,
     down_mbit_s: Annotated[float, typer.Option(help="Download speed; 0: same as upload.")] = 0.0,
     latency_ms: Annotated[
@@ -60,17 +71,20 @@ def plan(
     egress: Annotated[float, typer.Option(help="Price per GB of outgoing traffic.")] = 0.0,
     bucket: Annotated[
         float | None,
-        typer.Option(metavar="PRICE", help="Plan for a bucket with this price per GB downloaded."),
+        typer.Option(metavar="PRICE", help="Assume a bucket with this price per GB downloaded."),
     ] = None,
     tokens: Annotated[
         str, typer.Option(help="Tokens to train on, such as 1T. Default: 20 per parameter.")
     ] = "",
     steps: Annotated[
         int,
-        typer.Option(min=0, help="The config's steps, instead of --tokens.", show_default=False),
+        typer.Option(
+            min=0, help="Steps in your training config, instead of --tokens.", show_default=False
+        ),
     ] = 0,
     accumulation: Annotated[
-        int, typer.Option(min=1, help="The config's gradient accumulation, which sites divide.")
+        int,
+        typer.Option(min=1, help="Your config's gradient accumulation, which the sites divide."),
     ] = 1,
     as_json: AsJson = False,
 ) -> None:
@@ -78,7 +92,7 @@ def plan(
     if description is not None:
         _refuse_options(description, context)
         description = file_of_run(str(description), None) or description
-        found = predict(read_setup(description))
+        predicted = predict(read_setup(description))
     else:
         for option, value in (("--params 12B", params), ("--step-s 3", step_s)):
             if not value:
@@ -112,12 +126,12 @@ def plan(
             "steps": steps,
             "accumulation": accumulation,
         }
-        found = predict(setup_from(request))
+        predicted = predict(setup_from(request))
     if as_json:
-        print_json(document(found))
+        print_json(_json_document(predicted))
     else:
-        _show(found)
-    if found.trouble:
+        _show(predicted)
+    if predicted.trouble:
         raise typer.Exit(1)
 
 
@@ -131,7 +145,7 @@ def _refuse_options(description: Path, context: typer.Context) -> None:
         raise SettingsError(f"{description} already sets the sites and budget: remove {options}")
 
 
-FIGURES = (
+JSON_FIELDS = (
     "cost",
     "trouble",
     "division",
@@ -156,7 +170,7 @@ FIGURES = (
 """The fields of `Prediction` that `--json` prints."""
 
 
-def document(predicted: Prediction) -> dict[str, Any]:
+def _json_document(predicted: Prediction) -> dict[str, Any]:
     """What `--json` prints."""
     return {
         "command": "plan",
@@ -168,164 +182,202 @@ def document(predicted: Prediction) -> dict[str, Any]:
         "rounds": predicted.extent.rounds,
         "outlook": [outlook(predicted.extent)] if is_short(predicted.extent) else [],
         "too_slow": {name: needs for name, (_, needs) in predicted.interval.too_slow.items()},
-        **{name: getattr(predicted, name) for name in FIGURES},
+        **{name: getattr(predicted, name) for name in JSON_FIELDS},
     }
 
 
+class Row(NamedTuple):
+    """A row of the printed table."""
+
+    label: str
+    value: str
+    note: str
+
+
 def _show(predicted: Prediction) -> None:
-    """Print what to expect."""
-    setup = predicted.setup
+    """Print the prediction as a table, after any warnings."""
     if predicted.trouble:
         print(f"This run won't work: {predicted.trouble}.\n")
     if predicted.interval.too_slow:
         sites = ", ".join(shown_links(predicted.interval.too_slow).values())
         print(f"Too slow to wait for, so left out below: {sites}.\n")
-    fullest = max(setup.sites, key=predicted.fullness)
-    usual, at_first = predicted.fullness(fullest), predicted.at_first.fullness(fullest)
+    rows = [
+        _batch_row(predicted),
+        Row("a round", f"{predicted.H:,} steps", _explain_round_length(predicted)),
+        *_quality_rows(predicted),
+        *_time_and_cost_rows(predicted),
+        *_traffic_rows(predicted),
+        *_syncer_rows(predicted),
+        *_site_rows(predicted),
+        *_start_rows(predicted),
+        _data_parallel_row(predicted),
+    ]
+    table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
+    for row in rows:
+        table.add_row(*row)
+    table_console().print(table)
+
+
+def _batch_row(predicted: Prediction) -> Row:
+    """How the batch is divided among the sites, and what the run would cost undivided."""
+    label, undivided = "a site's batch", predicted.undivided
+    if undivided is None:
+        note = "if it has an accumulation, pass that: the sites divide it"
+        return Row(label, "the config's", note)
+
+    def traffic_bytes(run: Prediction) -> float:
+        return sum(run.syncer_bytes_s) * HOUR_S * run.hours
+
+    note = f"{_size(traffic_bytes(predicted))} of traffic in all. With divide_batch = false: "
+    note += f"{_size(traffic_bytes(undivided))}, {short_duration(HOUR_S * undivided.hours)}"
+    if cost := sum(undivided.cost.values()):
+        note += f", cost {cost:,.0f}"
+    return Row(label, f"1/{predicted.division} of the config's", note)
+
+
+def _explain_round_length(predicted: Prediction) -> str:
+    """How long a round takes and, if that is longer than usual, which bottleneck is the cause."""
+    interval, duration = predicted.interval, short_duration(predicted.round_s)
+    has_no_bottleneck = interval.steps < predicted.H and interval.coding == USUAL
+    if has_no_bottleneck:
+        first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
+        return f"{duration}, which is the usual{first}"
+    # If all sites are equally slow, a real run can't tell whether their links or the syncer's link
+    # are the cause. Here we know all speeds, so we leave out that guess (`alike_mbit_s`).
+    why = bottleneck(replace(interval, alike_mbit_s=()))
+    if interval.link and predicted.is_syncers_link_full:
+        why = "of the syncer's link"
+    is_merging_too_slow = interval.link is None and not interval.is_awaiting
+    if is_merging_too_slow:
+        cores, usual = predicted.setup.syncer.cores, usual_H(len(predicted.setup.sites))
+        why += f": it has {cores} cores, and {usual} steps need {cores * predicted.H // usual}"
+    return f"{duration}{WITH_BITS[interval.coding]}, because {why}"
+
+
+def _quality_rows(predicted: Prediction) -> list[Row]:
+    """What to expect of the model's quality. Empty for one site, which trains like one machine."""
+    extent = predicted.extent
+    if extent.num_sites == 1:
+        return []
+    enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
+    note = outlook(extent) if is_short(extent) else enough
+    rows = [Row("the model", f"{extent.rounds:,} merges", note)]
+    if extent.is_new_model:
+        rows.append(_other_rounds_row(predicted))
+    return rows
+
+
+def _other_rounds_row(predicted: Prediction) -> Row:
+    """The trade-off for other round lengths: the bandwidth they need, and the loss we measured."""
+    speeds = [replace(predicted, H=H).up_bytes_s / MEGABIT_BYTES for H in ROUND_TRIALS]
+    steps, losses = " / ".join(map(str, ROUND_TRIALS)), " / ".join(map(str, ROUND_TRIALS.values()))
+    needs = ", ".join(map(shown_speed, speeds))
+    found = f"left our small model {losses}% above one machine's loss at eight sites"
+    return Row("other rounds", f"{steps} steps", f"need {needs}, and {found} (docs/results.md)")
+
+
+def _time_and_cost_rows(predicted: Prediction) -> list[Row]:
+    setup = predicted.setup
+    length = _describe_length(predicted)
+    if not any(site.load_s or site.pauses for site in setup.sites):
+        length += "; without loading, evaluating and saving"
+    costs = ", ".join(f"{name} {price:,.0f}" for name, price in predicted.cost.items() if price)
     worst = min(setup.sites, key=predicted.goodput_of)
-    slowest = max(setup.sites, key=predicted.join_s)
-    memory, num_gpus = predicted.learner_bytes, predicted.smallest_site.num_processes
-    on_disk = predicted.state_on_disk_bytes
+    lowest = f"lowest at {worst.name}: {predicted.goodput_of(worst):.1%}"
+    return [
+        Row("time", short_duration(HOUR_S * predicted.hours), length),
+        Row("cost", f"{sum(predicted.cost.values()):,.0f}", costs),
+        Row("goodput", f"{predicted.goodput:.1%}", f"of the sites' time; {lowest}"),
+    ]
+
+
+def _describe_length(predicted: Prediction) -> str:
+    """The run's length: in steps if the user gave steps, otherwise in tokens."""
+    setup = predicted.setup
+    if setup.steps:
+        return f"{setup.steps // predicted.division:,} steps in all"
     tokens = HOUR_S * predicted.hours * predicted.tokens_s
-    is_assumed = not (setup.tokens or setup.steps)
-    assumed = " (assumed: set `tokens`)" if is_assumed else ""
+    assumed = "" if setup.tokens else " (assumed: set `tokens`)"
     step_tokens = fmean(site.step_tokens for site in setup.sites)
     speed = f"{predicted.tokens_s:,.0f} per second, if a site's step has {step_tokens:,.0f}"
-    length = f"{tokens:.3g} tokens{assumed} at {speed}"
-    has_pauses = any(site.load_s or site.pauses for site in setup.sites)
-    pauses = "" if has_pauses else "; without loading, evaluating and saving"
+    return f"{tokens:.3g} tokens{assumed} at {speed}"
+
+
+def _traffic_rows(predicted: Prediction) -> list[Row]:
+    fullest = max(predicted.setup.sites, key=predicted.fullness)
+    usual, at_first = predicted.fullness(fullest), predicted.at_first.fullness(fullest)
+    return [
+        Row(
+            "traffic per site",
+            _speeds(predicted.up_bytes_s, predicted.down_bytes_s),
+            f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
+        ),
+        Row("syncer traffic", _speeds(*predicted.syncer_bytes_s), "up / down, for all sites"),
+    ]
+
+
+def _syncer_rows(predicted: Prediction) -> list[Row]:
+    """How the syncer merges, and the memory, cores and storage that it needs."""
+    setup = predicted.setup
+    model = "a pretrained model"
+    if not setup.pretrained:
+        model = "a new model; for fine-tuning, set `pretrained`"
     uploads = f"{_size(predicted.waiting_bytes)} of it for uploads"
-    if on_disk:
-        uploads += f"; {_size(on_disk)} of state go to its disk"
+    if predicted.state_on_disk_bytes:
+        uploads += f"; {_size(predicted.state_on_disk_bytes)} of state go to its disk"
     merging = f"a merge takes {predicted.merge_s:.2g} s on its {setup.syncer.cores} cores"
     if predicted.num_mergers > 1:
         merging += f", in {predicted.num_mergers} processes"
     rollbacks = f"and {_size(predicted.rollback_bytes)} for rollbacks"
     if setup.bucket is None:
         rollbacks += f" if there is room; {predicted.disk_bytes_s / 1e6:,.1f} MB/s"
+    return [
+        Row("merge rule", predicted.rule, f"for {model}"),
+        Row("syncer's memory", _size(predicted.memory_bytes), uploads),
+        Row("syncer's cores", str(predicted.cores), merging),
+        Row("bucket" if setup.bucket else "syncer's disk", _size(predicted.disk_bytes), rollbacks),
+    ]
+
+
+def _site_rows(predicted: Prediction) -> list[Row]:
+    """The memory, disk and cores that Atoll needs at a site, on top of the training."""
+    needs, num_gpus = predicted.learner_bytes, predicted.smallest_site.num_processes
     processes = f"over its {num_gpus} processes, " if num_gpus > 1 else ""
-    rows = {
-        "a site's batch": _batch(predicted),
-        "a round": (f"{predicted.H:,} steps", _why_that_long(predicted)),
-        **_quality(predicted),
-        "time": (
-            short_duration(HOUR_S * predicted.hours),
-            (f"{setup.steps // predicted.division:,} steps in all" if setup.steps else length)
-            + pauses,
-        ),
-        "cost": (
-            f"{sum(predicted.cost.values()):,.0f}",
-            ", ".join(f"{name} {price:,.0f}" for name, price in predicted.cost.items() if price),
-        ),
-        "goodput": (
-            f"{predicted.goodput:.1%}",
-            f"of the sites' time; lowest at {worst.name}: {predicted.goodput_of(worst):.1%}",
-        ),
-        "traffic per site": (
-            _rates(predicted.up_bytes_s, predicted.down_bytes_s),
-            f"up / down; uses {usual:.0%} of {fullest.name}'s link, and {at_first:.0%} at first",
-        ),
-        "syncer traffic": (
-            _rates(*predicted.syncer_bytes_s),
-            "up / down, for all sites",
-        ),
-        "merge rule": (
-            predicted.rule,
-            "for a pretrained model"
-            if setup.pretrained
-            else "for a new model; for fine-tuning, set `pretrained`",
-        ),
-        "syncer's memory": (_size(predicted.memory_bytes), uploads),
-        "syncer's cores": (str(predicted.cores), merging),
-        "bucket" if setup.bucket else "syncer's disk": (_size(predicted.disk_bytes), rollbacks),
-        "site's host memory": (
-            _size(memory["host"]),
-            f"{processes}on top of training; {_size(memory['pinned'])} pinned",
-        ),
-        "site's disk": (
-            _size(memory["disk"]),
-            f"for a copy of the model, if {_size(memory['disk'] / DISK_SHARE)} are free",
-        ),
-        "site's GPU memory": (_size(memory["device"]), "on each GPU, for sharded fp32 weights"),
-        "site's cores": (
-            f"{predicted.learner_cores:.1f}",
-            f"at first; each process codes for {predicted.learner_s:.1f} s per round",
-        ),
-        "start": (
-            short_duration(predicted.start_s),
-            "until merging begins; the sites train meanwhile"
-            if setup.pretrained
-            else "until every site has the initial weights",
-        ),
-        "joining later": (
-            short_duration(predicted.join_s(slowest)),
-            f"at {slowest.name}, for the whole model in fp32; less after a quick restart",
-        ),
-        "data-parallel": (
-            f"{predicted.times_data_parallel:.1f} times slower",
-            f"with these links a step would take {short_duration(predicted.data_parallel_step_s)}",
-        ),
-    }
-    table = Table(title="What to expect", title_justify="left", show_header=False, box=None)
-    for name, (value, why) in rows.items():
-        table.add_row(name, value, why)
-    table_console().print(table)
+    host = f"{processes}on top of training; {_size(needs['pinned'])} pinned"
+    disk = f"for a copy of the model, if {_size(needs['disk'] / DISK_SHARE)} are free"
+    cores = f"at first; each process encodes and decodes for {predicted.learner_s:.1f} s per round"
+    return [
+        Row("site's host memory", _size(needs["host"]), host),
+        Row("site's disk", _size(needs["disk"]), disk),
+        Row("site's GPU memory", _size(needs["device"]), "on each GPU, for sharded fp32 weights"),
+        Row("site's cores", f"{predicted.learner_cores:.1f}", cores),
+    ]
 
 
-def _batch(predicted: Prediction) -> tuple[str, str]:
-    """How the batch is divided, and what that costs."""
-    whole = predicted.undivided
-    if whole is None:
-        return "the config's", "if it has an accumulation, pass that: the sites divide it"
-
-    def num_bytes(run: Prediction) -> float:
-        return sum(run.syncer_bytes_s) * HOUR_S * run.hours
-
-    text = f"{_size(num_bytes(predicted))} of traffic in all. With divide_batch = false: "
-    text += f"{_size(num_bytes(whole))}, {short_duration(HOUR_S * whole.hours)}"
-    cost = sum(whole.cost.values())
-    return f"1/{predicted.division} of the config's", text + (f", cost {cost:,.0f}" if cost else "")
-
-
-def _quality(predicted: Prediction) -> dict[str, tuple[str, str]]:
-    """The rows about the model. A single site trains as one machine does."""
-    extent = predicted.extent
-    if extent.num_sites == 1:
-        return {}
-    enough = f"with {extent.steps:,} steps at each site, which was enough for our small models"
-    rows = {
-        "the model": (f"{extent.rounds:,} merges", outlook(extent) if is_short(extent) else enough)
-    }
-    if extent.is_new_model:
-        rows["other rounds"] = _other_rounds(predicted)
-    return rows
+def _start_rows(predicted: Prediction) -> list[Row]:
+    """How long the run takes to start, and how long a site takes to join it later."""
+    if predicted.setup.pretrained:
+        until = "until merging begins; the sites train meanwhile"
+    else:
+        until = "until every site has the initial weights"
+    slowest = max(predicted.setup.sites, key=predicted.join_s)
+    joining = f"at {slowest.name}, for the whole model in fp32; less after a quick restart"
+    return [
+        Row("start", short_duration(predicted.start_s), until),
+        Row("joining later", short_duration(predicted.join_s(slowest)), joining),
+    ]
 
 
-def _other_rounds(predicted: Prediction) -> tuple[str, str]:
-    """What shorter rounds would cost in traffic, and longer ones in quality."""
-    rates = [replace(predicted, H=H).up_bytes_s / MEGABIT_BYTES for H in ROUND_TRIALS]
-    steps, losses = " / ".join(map(str, ROUND_TRIALS)), " / ".join(map(str, ROUND_TRIALS.values()))
-    needs = ", ".join(map(shown_speed, rates))
-    found = f"left our small model {losses}% above one machine's loss at eight sites"
-    return f"{steps} steps", f"need {needs}, and {found} (docs/results.md)"
+def _data_parallel_row(predicted: Prediction) -> Row:
+    """The comparison with ordinary data-parallel training over the same links."""
+    return Row(
+        "data-parallel",
+        f"{predicted.times_data_parallel:.1f} times slower",
+        f"with these links a step would take {short_duration(predicted.data_parallel_step_s)}",
+    )
 
 
-def _why_that_long(predicted: Prediction) -> str:
-    took = short_duration(predicted.round_s)
-    if predicted.interval.steps < predicted.H and predicted.interval.coding == USUAL:
-        first = f"; {predicted.first_H} steps at first" if predicted.first_H < predicted.H else ""
-        return f"{took}, which is the usual{first}"
-    # Unlike a run, we know which link it is.
-    why = bottleneck(replace(predicted.interval, alike_mbit_s=()))
-    if predicted.interval.link and predicted.is_syncers_link_full:
-        why = "of the syncer's link"
-    if predicted.interval.link is None and not predicted.interval.is_awaiting:
-        cores, usual = predicted.setup.syncer.cores, usual_H(len(predicted.setup.sites))
-        why += f": it has {cores} cores, and {usual} steps need {cores * predicted.H // usual}"
-    return f"{took}{WITH_BITS[predicted.interval.coding]}, because {why}"
-
-
-def _rates(up_bytes_s: float, down_bytes_s: float) -> str:
+def _speeds(up_bytes_s: float, down_bytes_s: float) -> str:
     up, down = up_bytes_s / MEGABIT_BYTES, down_bytes_s / MEGABIT_BYTES
     return f"{up:,.3g} / {down:,.3g} Mbit/s" if up < 1000 else f"{up:,.0f} / {down:,.0f} Mbit/s"
 

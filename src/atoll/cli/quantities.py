@@ -8,7 +8,10 @@ SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 
 def parse_count(text: str, option: str) -> int:
-    """Parse a positive integer. K, M, B and T mean thousand, million, billion and trillion."""
+    """Parse a positive integer. K, M, B and T mean thousand, million, billion and trillion.
+
+    `option` is the name of the command-line option, for the error message.
+    """
     plain = text.strip().replace("_", "")
     factor = SUFFIXES.get(plain[-1:].upper(), 1.0)
     try:
@@ -26,7 +29,7 @@ def parse_count(text: str, option: str) -> int:
 def short_count(count: int) -> str:
     """Format a count, such as 5.0 M, 282 k or 1,588."""
     for suffix, factor in (("T", 1e12), ("B", 1e9), ("M", 1e6)):
-        if count >= 0.9995 * factor:
+        if count >= 0.9995 * factor:  # 999,600 is shown as 1.0 M, not as 1000 k
             return f"{count / factor:.1f} {suffix}"
     return f"{count / 1e3:.0f} k" if count >= 10_000 else f"{count:,}"
 

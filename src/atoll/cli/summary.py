@@ -1,8 +1,11 @@
-"""What `atoll watch --json` prints.
+"""The JSON document that `atoll watch --json` prints, built from a poll of the run's status.
 
-Scripts rely on these keys, so a key is only renamed or removed with a line in the changelog. The
-status that they are taken from is internal, and may change at any time. The fields' docstrings are
-the documentation (`scripts/write_reference.py`).
+Users' scripts rely on these keys, so a key is only renamed or removed with a line in the changelog.
+The status itself is internal, and may change at any time. The fields' docstrings become the
+documentation (`scripts/write_reference.py`).
+
+A *site* trains its own copy of the model, and the *syncer* merges the sites' updates into the
+shared model, one *fragment* (a part of the model) at a time.
 """
 
 from __future__ import annotations
@@ -17,39 +20,39 @@ from atoll.common.watcher import Poll
 
 @dataclass(frozen=True)
 class SiteSummary:
-    """A site that takes part."""
+    """The state and progress of one site."""
 
     state: str
     """`live`, `busy` or `away`, or `left` while its last work is merged."""
     trouble: str | None
-    """What is wrong with this site."""
+    """What is wrong with this site, if anything."""
     process: str
     """An ID that changes whenever the site's command starts again."""
     step: int
-    """The steps that it has taken since it last joined."""
+    """The number of steps that the site has taken since it last joined."""
     step_s: float | None
-    """How long one of them takes."""
+    """The site's seconds per step."""
     tokens: int
-    """The tokens in those steps. For a model without tokens, these are its inputs."""
+    """The tokens trained since the site last joined. A model without tokens counts inputs."""
     merged_tokens: int
-    """How many of them are in the model."""
+    """How many of the site's `tokens` are in the model."""
     share: float
-    """Its part of all the training that is in the model, from 0 to 1."""
+    """The site's share of all the training that is in the model, from 0 to 1."""
     figures: dict[str, float]
-    """Its latest `loss`, and whatever else its loop shows."""
+    """The site's latest metrics: `loss`, and any others that its training loop reports."""
     up_mbit_s: float | None
-    """The measured speed of its link to the syncer."""
+    """The site's measured upload speed to the syncer."""
     down_mbit_s: float | None
-    """The same from the syncer."""
+    """The site's measured download speed from the syncer."""
     bytes_up: int
-    """What it has uploaded since it connected."""
+    """The bytes that the site has uploaded since it connected."""
     bytes_down: int
-    """What it has downloaded since then."""
+    """The bytes that the site has downloaded since it connected."""
 
 
 @dataclass(frozen=True)
 class RunSummary:
-    """A run, as it was last seen."""
+    """The last known state of a run."""
 
     run: str
     """The run's name."""
@@ -57,43 +60,43 @@ class RunSummary:
     """The [verdict](running.md#watch-it): `starting`, `healthy`, `degraded`, `stopped`, `ending`,
     `finished`, `incomplete`, `suspended` or `unknown`."""
     why: str | None
-    """The reason for it, and what to do. This is for people, and its words may change."""
+    """The reason for `state`, and what to do. This text is for people, and may change."""
     answers: bool
-    """Whether the syncer has just answered. If not, the figures are the last known ones."""
+    """Whether the syncer has just answered. If not, the metrics are the last known ones."""
     silent_s: float
-    """For how long it has been silent."""
+    """How long the syncer has been silent."""
     syncer_epoch: int | None
     """A number that grows whenever a syncer starts."""
     progress: float | None
     """How much of the run is trained, from 0 to 1, unless its length is unknown."""
     left_s: float | None
-    """An estimate of the time until its end."""
+    """The estimated time until the run ends."""
     merged_steps: int | None
     """How many of one machine's steps are in the model, unless the run's length is in tokens."""
     budget_steps: int | None
-    """The run's length in those steps."""
+    """The run's length, in the same unit as `merged_steps`."""
     trained_tokens: int | None
-    """What all sites have trained on."""
+    """The tokens that all sites together have trained on."""
     merged_tokens: int | None
-    """How much of that is in the model."""
+    """How many of `trained_tokens` are in the model."""
     tokens_per_s: float | None
     """The speed of all sites together."""
     merges: int | None
-    """How many merges there have been. Each is of one fragment of the model."""
+    """How many merges there have been. Each merge updates one fragment of the model."""
     last_merge_s: float | None
     """How long ago the last merge was."""
     sync_interval_steps: int | None
     """The steps between two merges of a fragment: H, or more if the links need it."""
     bytes_up: int | None
-    """What the sites have uploaded since the syncer started."""
+    """The bytes that the sites have uploaded since the syncer started."""
     bytes_down: int | None
-    """What they have downloaded."""
+    """The bytes that the sites have downloaded since the syncer started."""
     cost: float | None
     """What the run has cost, by the prices in its run file."""
     changes: list[str]
     """What Atoll [changes](changes.md) in the training, in sentences."""
     findings: list[str]
-    """What the sites' models have received, in sentences."""
+    """How many samples each site has trained on, and whether batches differ, in sentences."""
     warnings: list[str]
     """Problems that don't change the verdict, in sentences."""
     missing: list[str]
@@ -108,18 +111,22 @@ def is_over(poll: Poll) -> bool:
 
 
 def is_silence_explained(poll: Poll) -> bool:
-    """Whether the run's places have said why its syncer is silent."""
+    """Whether the poll's health already explains why the syncer doesn't answer.
+
+    For a run of `atoll up`, the launcher asks the run's machines, and then sets the state "unknown"
+    with a reason (`launcher/overview.py`).
+    """
     return poll.status.get("health", {}).get("state") == "unknown"
 
 
 def json_summary(poll: Poll, name: str) -> dict[str, Any]:
-    """A `RunSummary` in plain values."""
+    """The `RunSummary` of the run called `name`, as a dictionary for JSON."""
     status, account = poll.status, account_in(poll.status)
     health: HealthStatus = status.get("health", {})
     if not (poll.answers or is_over(poll) or is_silence_explained(poll)):
         health = {**health, "state": "unknown", "why": poll.why}
-    counts, has_steps = status.get("counts", {}), bool(status.get("budget_steps"))
-    is_known = status.get("length") != "unknown"
+    counts, counts_steps = status.get("counts", {}), bool(status.get("budget_steps"))
+    is_length_known = status.get("length") != "unknown"
     run = RunSummary(
         run=name,
         state=health.get("state", "unknown"),
@@ -127,10 +134,10 @@ def json_summary(poll: Poll, name: str) -> dict[str, Any]:
         answers=poll.answers,
         silent_s=round(poll.silent_s, 1),
         syncer_epoch=status.get("epoch"),
-        progress=health.get("progress") if is_known else None,
+        progress=health.get("progress") if is_length_known else None,
         left_s=health.get("left_s"),
-        merged_steps=status["merged_steps"] if has_steps or not is_known else None,
-        budget_steps=status["budget_steps"] if has_steps and is_known else None,
+        merged_steps=status["merged_steps"] if counts_steps or not is_length_known else None,
+        budget_steps=status["budget_steps"] if counts_steps and is_length_known else None,
         trained_tokens=status.get("trained"),
         merged_tokens=status.get("merged"),
         tokens_per_s=health.get("tokens_per_s"),
@@ -145,14 +152,14 @@ def json_summary(poll: Poll, name: str) -> dict[str, Any]:
         warnings=status.get("warnings", []),
         missing=status.get("missing", []),
         sites={
-            site: _site(learner, account.share_of(site))
+            site: _site_summary(learner, account.share_of(site))
             for site, learner in status.get("learners", {}).items()
         },
     )
     return asdict(run)
 
 
-def _site(learner: LearnerStatus, share: float) -> SiteSummary:
+def _site_summary(learner: LearnerStatus, share: float) -> SiteSummary:
     return SiteSummary(
         state=learner["state"],
         trouble=learner.get("trouble") or None,
@@ -160,7 +167,7 @@ def _site(learner: LearnerStatus, share: float) -> SiteSummary:
         step=learner["step"],
         step_s=learner["step_s"] or None,
         tokens=learner["tokens"],
-        merged_tokens=learner.get("in_model", 0),  # its `merged` also counts lost work
+        merged_tokens=learner.get("in_model", 0),  # "merged" would also count lost work
         share=share,
         figures=dict(learner.get("figures", {})),
         up_mbit_s=learner.get("up_mbit_s") or None,

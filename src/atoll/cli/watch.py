@@ -1,4 +1,9 @@
-"""`atoll watch`: show how a run is doing, from any machine that has its invite."""
+"""`atoll watch`: show how a run is doing, from any machine that has its invite.
+
+The command polls the status of the run's syncer (its coordinator) until the run ends, and changes
+nothing. An *invite* is the file with the syncer's address and a credential. If the syncer doesn't
+answer, the command says why, and keeps polling.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +44,9 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, watcher_at
 from atoll.launcher.overview import monitoring
 
-STATE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
+SITE_COLOURS = {"live": "green", "busy": "cyan", "away": "yellow"}
 FILE_COLUMNS = 200
+"""The width of the output of `--once` when it goes to a file or a pipe."""
 
 
 def watch(
@@ -55,7 +61,8 @@ def watch(
     ] = False,
     opens: OpensDashboard = False,
     save: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Save the page as one HTML file, and exit.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Save the dashboard as one HTML file, and exit."),
     ] = None,
 ) -> None:
     """Show how a run is doing, and what to do if something is wrong.
@@ -64,21 +71,23 @@ def watch(
     """
     with ExitStack() as stack:
         if RunFolder(run).places.exists():
+            # `atoll up` started this run, so its machines can tell why a syncer is silent.
             monitor = stack.enter_context(monitoring(RunFolder(run)))
-            ask, first, watcher = monitor.poll, monitor.poll(), monitor.watcher
+            poll_again, first_poll, watcher = monitor.poll, monitor.poll(), monitor.watcher
         else:
             watcher = watcher_at(run)
-            ask, first = watcher.poll, watcher.poll()
+            poll_again, first_poll = watcher.poll, watcher.poll()
         if save is not None:
             save_dashboard(watcher, save)
             return
         if opens:
             open_dashboard(watcher, run)
-        polls = islice(_polls(first, ask, max(0.1, every_s)), 1 if once else None)
+        polls = islice(_polls(first_poll, poll_again, max(0.1, every_s)), 1 if once else None)
         _show(polls, watcher.invite.run, run, once, as_json)
 
 
 def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool) -> None:
+    """Print the polls in the form that suits the output, and a summary if the run has ended."""
     if as_json:
         for poll in polls:
             print_json(json_summary(poll, name))
@@ -102,26 +111,26 @@ def _show(polls: Iterator[Poll], name: str, run: Path, once: bool, as_json: bool
         print(*summary_lines(poll.status), next_step(run), sep="\n")
 
 
-def _polls(poll: Poll, ask: Callable[[], Poll], every_s: float) -> Iterator[Poll]:
-    """This poll, and further ones until the run has ended."""
+def _polls(poll: Poll, poll_again: Callable[[], Poll], every_s: float) -> Iterator[Poll]:
+    """Yield `poll`, and then a new poll every `every_s` seconds until the run is over."""
     yield poll
     while not is_over(poll):
         time.sleep(every_s)
-        poll = ask()
+        poll = poll_again()
         yield poll
 
 
 def save_dashboard(watcher: Watcher, file: Path) -> None:
-    """Save the run's page as one HTML file, with the current data in it."""
+    """Save the run's dashboard as one HTML file, with the current data in it."""
     html = saved(history_of(watcher))
     try:
         file.write_text(html, encoding="utf-8")
     except OSError as error:
-        raise SettingsError(f"can't write the page: {error}; use another --save") from error
+        raise SettingsError(f"can't write the dashboard: {error}; use another --save") from error
 
 
 def open_dashboard(watcher: Watcher, run: Path) -> None:
-    """Open the run's page in a browser: the live one if possible, otherwise a saved copy."""
+    """Open the run's dashboard in a browser: live if possible, otherwise as a saved copy."""
     address = dashboard_address(watcher.invite)
     if not (address and watcher.poll().answers):
         # `run` may also be an invite or a bucket.
@@ -129,7 +138,7 @@ def open_dashboard(watcher: Watcher, run: Path) -> None:
         save_dashboard(watcher, file)
         address = file.resolve().as_uri()
     if not webbrowser.open(address):
-        print(f"can't open a browser here; the page is at {address}", file=sys.stderr)
+        print(f"can't open a browser here; the dashboard is at {address}", file=sys.stderr)
 
 
 def status_line(poll: Poll, name: str, run: Path) -> str:
@@ -138,9 +147,10 @@ def status_line(poll: Poll, name: str, run: Path) -> str:
 
 
 def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
-    """The two parts of `status_line`. The second may be empty."""
+    """The two parts of `status_line`: the run's state, and the reason, which may be empty."""
     unknown = f"run '{name}' unknown"
-    if poll.answers or is_over(poll) or (is_silence_explained(poll) and not poll.is_store_at_fault):
+    is_explained = is_silence_explained(poll) and not poll.is_store_at_fault
+    if poll.answers or is_over(poll) or is_explained:
         status = worded_for(poll.status, Audience("run", run=as_argument(run)))
         state, why = headline_parts(status)
         return f"run '{name}' {state}", why
@@ -154,25 +164,27 @@ def _state_and_why(poll: Poll, name: str, run: Path) -> tuple[str, str]:
 
 
 def view(poll: Poll, name: str, run: Path) -> Group:
-    """What the terminal shows."""
+    """What the terminal shows: the status line and, while the run is active, metrics and sites."""
     style = HEALTH_COLOURS.get(poll.status["health"]["state"], "bold") if poll.answers else "bold"
-    first, why = _state_and_why(poll, name, run)
-    parts: list[Text | Table] = [Text(first, style=style)]
+    state, why = _state_and_why(poll, name, run)
+    parts: list[Text | Table] = [Text(state, style=style)]
     if why:
         parts.append(Text(why))  # wrapped, not truncated: the advice is at the end
-    if "tally" in poll.status and not (is_over(poll) or is_silence_explained(poll)):
+    has_metrics = "tally" in poll.status  # the key is missing until the run has a model
+    if has_metrics and not (is_over(poll) or is_silence_explained(poll)):
         parts += [truncated(line) for line in metric_lines(poll.status)]
-        parts.append(_learners(poll.status))
+        parts.append(_site_table(poll.status))
     return Group(*parts)
 
 
-def _learners(status: Status) -> Table:
+def _site_table(status: Status) -> Table:
     account, table = account_in(status), Table(box=None, pad_edge=False)
-    unit = "inputs" if status.get("budget_steps") else "tokens"  # they may be images, or rows
+    # In a run that is counted in steps, the "tokens" may be images or other samples.
+    unit = "inputs" if status.get("budget_steps") else "tokens"
     for heading in ("site", "state", "step", unit, "s/step", "loss", "share"):
         table.add_column(heading, justify="left" if heading in ("site", "state") else "right")
     for name, learner in status["learners"].items():
-        state = Text(learner["state"], style=STATE_COLOURS.get(learner["state"], "red"))
+        state = Text(learner["state"], style=SITE_COLOURS.get(learner["state"], "red"))
         tokens, step_time = f"{learner['tokens']:,}", f"{learner['step_s']:.2f}"
         share = f"{account.share_of(name):.0%}" if name in account.sites else ""
         loss = f"{learner['figures']['loss']:.3f}" if "loss" in learner["figures"] else ""
