@@ -53,7 +53,7 @@ def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
     Call this after the learner has handled a `News` message. It finds changes that the syncer
     forgot to stamp, and so would never send: see `core/method/news.py`.
     """
-    member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.heard
+    member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.news_number
     if member is None or learner.epoch != syncer.epoch or learner.phase in (LEAVING, OVER):
         return []
     wrong: list[str] = []

@@ -493,7 +493,7 @@ class LearnerNode:
     def _read_own(self) -> None:
         """Read the site's pretrained weights, and report their digest to the core."""
         fragments = range(self.world.settings.P)
-        if self.core.state.own == READING:
+        if self.core.state.own_weights.status == READING:
             self.own_bases = set(fragments)
         for fragment in fragments:
             self.tell(ev.OwnFragmentRead(fragment))

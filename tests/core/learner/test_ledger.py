@@ -26,14 +26,14 @@ def test_pseudo_gradient_has_all_work_since_the_origin() -> None:
         pseudo_gradient.steps,
         pseudo_gradient.tokens,
     ) == (0, 40, 4, 40)
-    assert (ledger.in_flight, ledger.open(70)) == (40, 30)
+    assert (ledger.in_flight, ledger.open_tokens(70)) == (40, 30)
 
 
 def test_only_work_after_a_merged_pseudo_gradient_is_open() -> None:
     ledger = FragmentLedger()
     pseudo_gradient = take(ledger, 1, 4)
     assert ledger.merge(1) == [pseudo_gradient]
-    assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
+    assert (ledger.merged, ledger.in_flight, ledger.open_tokens(70)) == (40, 0, 30)
     later = take(ledger, 2, 7)
     assert (later.first_token, later.steps) == (40, 3)
 
@@ -42,7 +42,7 @@ def test_work_of_a_dropped_pseudo_gradient_is_in_the_next_one() -> None:
     ledger = FragmentLedger()
     take(ledger, 1, 4)
     assert ledger.drop(1, "late") is not None
-    assert (ledger.dropped, ledger.open(70)) == ({}, 70)
+    assert (ledger.dropped, ledger.open_tokens(70)) == ({}, 70)
     assert take(ledger, 2, 7).tokens == 70
 
 
@@ -52,7 +52,7 @@ def test_pseudo_gradient_in_flight_can_still_be_merged_after_the_rest_was_given_
     ledger.give_up(7, 70, "unmerged")
     assert (ledger.in_flight, ledger.dropped) == (40, {"unmerged": 30})
     ledger.merge(1)
-    assert (ledger.merged, ledger.open(90)) == (40, 20)
+    assert (ledger.merged, ledger.open_tokens(90)) == (40, 20)
     assert ledger.balance(90) == 0
 
 
@@ -79,7 +79,7 @@ def test_newer_pseudo_gradient_is_void_if_the_older_one_was_merged() -> None:
     take(ledger, 2, 7)
     settled = ledger.merge(1)
     assert [each.id.number for each in settled] == [1, 2]
-    assert (ledger.merged, ledger.in_flight, ledger.open(70)) == (40, 0, 30)
+    assert (ledger.merged, ledger.in_flight, ledger.open_tokens(70)) == (40, 0, 30)
 
 
 def test_only_outstanding_pseudo_gradients_can_be_merged() -> None:
@@ -186,4 +186,4 @@ def compare(ledger: FragmentLedger, tokens: Tokens) -> None:
         if any(first <= token < end for first, end in tokens.pseudo_gradients.values())
     ]
     assert ledger.in_flight == len(in_cuts)
-    assert ledger.open(position) == tokens.count("") - len(in_cuts)
+    assert ledger.open_tokens(position) == tokens.count("") - len(in_cuts)

@@ -1,1 +1,4 @@
-"""A learner's decisions. `core.py` follows one round from its side."""
+"""The learner's state machine: what to copy, upload, download and install, and when.
+
+Start with `core.py`, which follows one round from the learner's side.
+"""

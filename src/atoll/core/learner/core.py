@@ -1,30 +1,35 @@
-"""LearnerCore: all decisions of a learner. The other side is `syncer/core.py`; read that first.
+"""`LearnerCore`, the state machine that makes all decisions of one learner (one site's training).
 
     event -> handle(now_s, event) -> effects        one timer at next_deadline_s()
 
+The core does no I/O and sees no tensors: `atoll/learner/driver.py` gives it events and carries out
+its effects. The syncer's counterpart is `core/syncer/core.py`; read that first.
+
 The training loop must never wait for the syncer, the network or this core. So the core only leaves
-orders, and the loop carries them out at its next *boundary*, the moment between two steps. Here is
-the example round from `syncer/core.py` as learner a sees it, with the functions involved:
+orders, and the loop carries them out at its next *boundary*, the moment between two steps. An order
+is a *cut* (copy a fragment of the model, to make a pseudo-gradient) or an *install* (apply a newly
+merged version of a fragment). Here is the example round from `core/syncer/core.py` as learner a
+sees it, with the functions involved:
 
     step 40  done: tell the syncer                                  `_boundary`, `_report`
-    step 41  fragment 3 is called: order a cut                      `_on_news`, `_order_cuts`
+    step 41  the syncer asks for fragment 3: order a cut            `_on_news`, `_order_cuts`
              the loop cuts: upload pseudo-gradient 17               `_cut_taken`, `_order_uploads`
-    step 43  version 8 is out, and has number 17: download it       `_announced`, `_order_fetches`
-    step 44  it is here: order the install                          `fetched`, `_order_installs`
+    step 43  version 8 is out, and contains number 17: download it  `_announced`, `_order_fetches`
+    step 44  version 8 has arrived: order the install               `fetched`, `_order_installs`
              the loop installs it, and keeps what steps             `_installed`
              42 to 44 changed in this fragment
 
-`start.py` decides when training begins, and `fragments.py` handles the fragments. `state.py` has
-everything that the core remembers.
+This file handles messages, joining and leaving. `start.py` decides when training begins,
+`fragments.py` handles cuts, installs and transfers, and `state.py` has all of the core's state.
 
-**The learner always reports everything** about itself (`_report`): after each step, when something
-that the syncer is waiting for changes, and every `beat_s`. So it doesn't need to know which
-messages arrived, and a lost message costs two seconds at most.
+**Every report has the learner's full status** (`_report`). Reports go out after each step, when
+something that the syncer is waiting for changes, and as a heartbeat every `beat_s`. So the learner
+needn't know which messages arrived, and a lost message costs two seconds at most.
 
-**Lives.** The syncer numbers a learner's lives (`incarnation`). If the learner is away for too
-long, the syncer gives its data to others, forgets its pseudo-gradients, and ends that life. The
-loop keeps training, so the learner asks for a new life, and downloads every fragment again
-(`_begin_life`).
+**Lives.** A *life* lasts from when the syncer admits the learner until it leaves, and `incarnation`
+is the life's number. If the learner is away for too long, the syncer gives its data to others,
+forgets its pseudo-gradients, and ends that life. The loop keeps training, so the learner asks for a
+new life, and downloads every fragment again (`_begin_life`).
 """
 
 from __future__ import annotations
@@ -61,13 +66,14 @@ from atoll.core.states import FINISHING, INITIAL
 from atoll.core.troubles import TOLD, sentence
 
 RESEND_INITIAL_S = 120.0
-"""If the syncer still asks for the initial weights this long after they were sent, it lost some."""
+"""If the syncer still asks for the initial weights this long after they were sent, resend them."""
 MAX_NON_FINITE = 3
 """After this many pseudo-gradients in a row with infinite or NaN values, the learner gives up."""
 LAST_VERSIONS_S = 300.0
-"""After the end of a run, how long to wait for its last versions while none of them arrives."""
+"""After the end of a run, how long to wait for its last versions while no download progresses."""
 NO_FINAL_MODEL = "no_final_model"
-LONGEST_S = BEYOND_TIME_S / 2
+"""The reason code of a learner that has to stop without the run's final model."""
+LONGEST_REPORTED_S = BEYOND_TIME_S / 2
 """Reported times are capped at this, because the syncer refuses a message with absurd times."""
 CONNECT = fx.Connect(Reason("apart", "no connection to the syncer"))
 
@@ -80,14 +86,15 @@ class LearnerCore:
     ):
         self.settings = settings
         self.layout = layout
+        """The fingerprint of the model's fragments, which the syncer compares with the run's."""
         self.state = state or LearnerState(name, holdings=[Holding(p) for p in range(settings.P)])
         self._out = fx.Outbox()
         self._fragments = LearnerFragments(settings, self.state, self._out)
         self._start = LearnerStart(settings, self.state, self._out)
         self._must_report = False
-        """The syncer should hear about the current event."""
+        """Whether to send a report to the syncer after the current event."""
 
-    # ------------------------------------------------------------ the driver's side
+    # ------------------------------------------------------------ called by the driver
 
     def handle(self, now_s: float, event: ev.LearnerEvent) -> list[fx.Effect]:
         """Process one event and return the effects to carry out."""
@@ -123,37 +130,46 @@ class LearnerCore:
             self._out.add(fx.Joined(Reason("joined", f"life {state.incarnation} begins")))
         self._fragments.proceed()
         self._order_initial_upload()
-        if state.num_not_finite >= MAX_NON_FINITE:
-            text = (
-                "the parameters have been infinite, NaN or far too large since step "
-                f"{state.non_finite_step} or earlier, so this site's work can't be merged: "
-                "restart it to load the run's current parameters. If it happens again, "
-                "lower the learning rate, and use bf16 instead of fp16 parameters"
-            )
-            self._leave(text, NON_FINITE, failed=True)
+        if state.num_non_finite >= MAX_NON_FINITE:
+            self._fail_as_non_finite()
         elif state.phase == LEAVING and self._fragments.has_sent_everything:
             self._leave(state.leave_why)
         elif state.ended_why:
             self._end_with_run()
 
+    def _fail_as_non_finite(self) -> None:
+        text = (
+            "the parameters have been infinite, NaN or far too large since step "
+            f"{self.state.non_finite_step} or earlier, so this site's work can't be merged: "
+            "restart it to load the run's current parameters. If it happens again, "
+            "lower the learning rate, and use bf16 instead of fp16 parameters"
+        )
+        self._leave(text, NON_FINITE, failed=True)
+
     def _order_initial_upload(self) -> None:
+        """Upload this learner's weights as the run's version 0, if the syncer asks for them."""
         state, P = self.state, self.settings.P
-        is_free = not state.is_sending_initial and state.own != READING
-        if state.is_asked_for_initial and is_free and state.now_s >= state.initialise_at_s:
-            state.is_sending_initial = True
-            # Others may be sending too, so spread out. The first lives are numbered 1 to M.
-            first = (state.incarnation - 1) * P // self.settings.M
-            fragments = tuple((first + turn) % P for turn in range(P))
-            reason = Reason("initialise", "the syncer asked for them")
-            self._out.add(fx.UploadInitial(reason, fragments, are_installed=bool(state.own_digest)))
+        is_busy = state.is_sending_initial or state.own_weights.status == READING
+        if not state.is_asked_for_initial or is_busy or state.now_s < state.resend_initial_at_s:
+            return
+        state.is_sending_initial = True
+        # Other learners may be uploading too, so each starts at a different fragment. The first
+        # lives of a run are numbered 1 to M.
+        first = (state.incarnation - 1) * P // self.settings.M
+        fragments = tuple((first + turn) % P for turn in range(P))
+        reason = Reason("initialise", "the syncer asked for them")
+        are_installed = bool(state.own_weights.digest)
+        self._out.add(fx.UploadInitial(reason, fragments, are_installed))
 
     def _end_with_run(self) -> None:
-        """The run is over. Leave with its final model, or fail: a script would save whatever model
-        it has as the run's result. Only a learner that was leaving anyway doesn't need it.
+        """The run is over: leave once the final model is here, or fail if it doesn't arrive.
+
+        Leaving quietly without the final model would be wrong, because the script would save its
+        outdated model as the run's result. Only a learner that was leaving anyway doesn't wait.
         """
         state = self.state
-        if state.own == READING:
-            return  # what it has installed may not be the run's
+        if state.own_weights.status == READING:
+            return  # the installed weights may turn out not to be the run's
         if state.incarnation and any(holding.latest < 0 for holding in state.holdings):
             text = f"{state.ended_why}. It has no model, because its initial weights weren't saved"
             self._leave(text, NO_FINAL_MODEL, failed=True)
@@ -163,28 +179,35 @@ class LearnerCore:
         ]
         if not missing:
             self._leave(state.ended_why, ENDED)
-            return
-        if state.phase == LEAVING:
-            self._leave(state.leave_why)  # not as ENDED, which says that it has the final model
-            return
-        # A download that stalls fails by itself, so one that is still under way is moving.
+        elif state.phase == LEAVING:
+            self._leave(state.leave_why)  # not as ENDED, which would claim to have the final model
+        elif state.now_s >= state.end_at_s:
+            self._fail_unless_downloading(missing)
+
+    def _fail_unless_downloading(self, missing: list[Holding]) -> None:
+        """The deadline for the final model has passed, and these fragments are still outdated."""
+        state = self.state
+        # A stalled download fails by itself, so a download that is still running makes progress.
         is_arriving = any(
             holding.fetching >= 0 and holding.fetch_began_s < state.end_at_s for holding in missing
         )
-        if state.now_s >= state.end_at_s and (state.is_too_slow or not is_arriving):
-            why = f"nothing has arrived for {LAST_VERSIONS_S:.0f} s"
-            if state.is_too_slow:
-                why = "its link is too slow"
-            text = (
-                f"the run is over, but this site doesn't have its final model: {len(missing)} of "
-                f"{len(state.holdings)} fragments are out of date, and {why}"
-            )
-            if state.incarnation:
-                self._report(text, False)
-            self._stop(Reason.of(NO_FINAL_MODEL, problems.ModelNotSaved(text)), failed=True)
+        if is_arriving and not state.is_too_slow:
+            return
+        why = f"nothing has arrived for {LAST_VERSIONS_S:.0f} s"
+        if state.is_too_slow:
+            why = "its link is too slow"
+        text = (
+            f"the run is over, but this site doesn't have its final model: {len(missing)} of "
+            f"{len(state.holdings)} fragments are out of date, and {why}"
+        )
+        if state.incarnation:
+            self._report(text, is_done=False)
+        self._stop(Reason.of(NO_FINAL_MODEL, problems.ModelNotSaved(text)), failed=True)
 
-    def _download_moved(self) -> None:
-        """A site that was too slow to count gets no more time: it could download for hours."""
+    def _extend_end_deadline(self) -> None:
+        """A download has made progress, so allow more time for the final model. A site whose link
+        is too slow for the rounds gets no extension, because it could download for hours.
+        """
         if self.state.ended_why and not self.state.is_too_slow:
             self.state.end_at_s = self.state.now_s + LAST_VERSIONS_S
 
@@ -208,7 +231,7 @@ class LearnerCore:
         """A core that continues from a snapshot."""
         return cls(settings, state.name, layout, copy.deepcopy(state))
 
-    # ------------------------------------------------------------ every event
+    # ------------------------------------------------------------ dispatching events
 
     def _dispatch(self, event: ev.LearnerEvent) -> None:
         state = self.state
@@ -224,27 +247,17 @@ class LearnerCore:
             case ev.Fetched():
                 self._fragments.fetched(event)
                 if not self._out.refused:
-                    self._download_moved()
+                    self._extend_end_deadline()
             case ev.FetchFailed():
                 self._fragments.fetch_failed(event)
                 if event.has_moved:
-                    self._download_moved()
+                    self._extend_end_deadline()
             case ev.Tick():
-                self._fragments.tick()
-                if state.beat_at_s <= state.now_s:
-                    state.beat_at_s = state.now_s + self.settings.beat_s
-                    self._must_report = True
-                if state.leave_at_s <= state.now_s:
-                    self._leave(f"{state.leave_why}; it ran out of time to send its remaining work")
+                self._tick()
             case ev.JoinAsked() if state.phase != APART:
                 self._refuse("unasked", "already joining")
             case ev.JoinAsked():
-                state.enter(JOINING)
-                state.process, state.plan = event.process, event.plan
-                state.training, state.resumes = event.training, event.resumes
-                state.own = UNREAD if event.may_use_own else UNUSED
-                state.beat_at_s = state.now_s + self.settings.beat_s
-                self._out.add(CONNECT)
+                self._join_asked(event)
             case ev.LinkUp():
                 if state.phase != APART and not state.linked:
                     state.linked = True
@@ -262,12 +275,7 @@ class LearnerCore:
                 self._start.all_read(event)
                 self._must_report = True
             case ev.InitialUploaded():
-                # Send them again as long as the syncer asks: we may be the only trusted learner.
-                pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
-                state.is_sending_initial, state.initialise_at_s = False, state.now_s + pause_s
-                if event.why_not:
-                    text = f"the syncer refused the initial weights: {event.why_not}"
-                    self._out.note("initialise", text)
+                self._initial_uploaded(event)
             case ev.Busy():
                 state.busy = event.what
                 self._must_report = True
@@ -282,19 +290,50 @@ class LearnerCore:
             case _:
                 assert_never(event)
 
-    # ------------------------------------------------------------ what it says
+    def _tick(self) -> None:
+        """Handle the deadlines that have passed: retries, the heartbeat, and the time to leave."""
+        state = self.state
+        self._fragments.tick()
+        if state.beat_at_s <= state.now_s:
+            state.beat_at_s = state.now_s + self.settings.beat_s
+            self._must_report = True
+        if state.leave_at_s <= state.now_s:
+            self._leave(f"{state.leave_why}; it ran out of time to send its remaining work")
+
+    def _join_asked(self, event: ev.JoinAsked) -> None:
+        state = self.state
+        state.enter(JOINING)
+        state.process, state.plan = event.process, event.plan
+        state.training, state.resumes = event.training, event.resumes
+        state.own_weights.status = UNREAD if event.may_use_own else UNUSED
+        state.beat_at_s = state.now_s + self.settings.beat_s
+        self._out.add(CONNECT)
+
+    def _initial_uploaded(self, event: ev.InitialUploaded) -> None:
+        # Resend the weights for as long as the syncer asks: this may be the only trusted learner.
+        state = self.state
+        pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
+        state.is_sending_initial, state.resend_initial_at_s = False, state.now_s + pause_s
+        if event.why_not:
+            text = f"the syncer refused the initial weights: {event.why_not}"
+            self._out.note("initialise", text)
+
+    # ------------------------------------------------------------ reports to the syncer
 
     def _report(self, leaving: str = "", is_done: bool = True) -> None:
-        """Report to the syncer."""
+        """Send the learner's full status to the syncer, or ask to be admitted if it has no life.
+
+        In the last report, `leaving` says why, and `is_done` whether the loop ended on its own.
+        """
         state = self.state
         if not state.linked:
             return
-        state.said += 1
-        who = (state.name, state.process, self.layout, state.said)
+        state.num_reports += 1
+        header = (state.name, state.process, self.layout, state.num_reports)
         if not state.incarnation:
             # The learner is asking for a new life, so it reports nothing about the old one.
             asking = msg.Standing(
-                *who,
+                *header,
                 epoch=state.epoch,
                 versions=state.versions,
                 plan=state.plan,
@@ -305,16 +344,16 @@ class LearnerCore:
             return
         sending, sent = self._fragments.pseudo_gradients()
         standing = msg.Standing(
-            *who,
+            *header,
             incarnation=state.incarnation,
             epoch=state.epoch,
-            heard=state.heard,
+            heard=state.news_number,
             step=state.steps,
             tokens=state.tokens,
-            step_s=min(state.loop.step_s, LONGEST_S),
+            step_s=min(state.loop.step_s, LONGEST_REPORTED_S),
             metrics=state.loop.metrics,
             step_age_s=state.now_s - state.stepped_s if state.steps else 0.0,
-            fetch_s=min(state.fetch_s, LONGEST_S),
+            fetch_s=min(state.fetch_s, LONGEST_REPORTED_S),
             busy=state.busy,
             troubles=tuple(state.troubles),
             sending=sending,
@@ -327,7 +366,7 @@ class LearnerCore:
             up_bytes_s=state.link.up_bytes_s,
             down_bytes_s=state.link.down_bytes_s,
             backlog=self._fragments.backlog(),
-            initial_digest="" if state.begun else state.own_digest,
+            initial_digest="" if state.has_run_begun else state.own_weights.digest,
             steps_ahead=0 if state.has_stopped else state.loop.steps_ahead,
             origins=state.origins,
             tokens_before=state.tokens_before,
@@ -338,10 +377,11 @@ class LearnerCore:
         self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
 
     def _refuse(self, code: str, sentence: str) -> None:
+        """Ignore the current event, and record why."""
         self._out.refuse(self.state.name, code, sentence)
 
     def _trouble(self, event: ev.Trouble) -> None:
-        """Log and report a problem once, and once more when it is solved."""
+        """Log a link trouble when it appears and when it clears. Reports list it meanwhile."""
         if event.code not in TOLD:
             self._refuse("malformed", f"unknown trouble code {event.code!r}")
             return
@@ -353,13 +393,14 @@ class LearnerCore:
             known.remove(event.code)
             self._out.note("mended", f"resolved: {text}")
 
-    # ------------------------------------------------------------ what it hears
+    # ------------------------------------------------------------ news from the syncer
 
     def _on_news(self, news: msg.News) -> None:
-        """Process a news message, after validating it as a whole."""
+        """Validate a message from the syncer as a whole, and then accept or refuse it."""
         state = self.state
-        # A syncer that runs an old copy of the run has a low epoch too. Its refusal must get
-        # through, because it tells the user what to do.
+        # The epoch rises whenever a syncer starts, so a lower one means a replaced syncer. But a
+        # syncer with an old copy of the run has a low epoch too, and its refusal must get through,
+        # because it tells the user what to do.
         if news.epoch < state.epoch and news.refused != OLD_COPY:
             text = (
                 f"an old syncer sent this: its epoch is {news.epoch}, the newest is {state.epoch}"
@@ -373,34 +414,39 @@ class LearnerCore:
             self._refuse(
                 LIFE_OVER, f"news for life {news.incarnation}, this is {state.incarnation}"
             )
-        elif wrong := self._what_is_wrong(news):
-            self._refuse("malformed", wrong)
+        elif defect := self._defect_of(news):
+            self._refuse("malformed", defect)
         else:
-            if news.incarnation != state.incarnation:
-                self._begin_life(news.incarnation)
-            if news.epoch == state.epoch and news.number <= state.heard:
-                return  # a newer message, which covers this one, arrived first
-            if news.epoch > state.epoch and news.run.merged < state.run.merged:
-                # A restart never loses a merge, so this was `atoll rollback`, which ends all lives.
-                self._out.note("rollback", "the run was rolled back: loading its older model")
-            state.epoch, state.heard = news.epoch, news.number
-            self._apply_news(news)
+            self._accept_news(news)
 
-    def _what_is_wrong(self, news: msg.News) -> str:
-        """What is wrong with a news message, if anything."""
+    def _accept_news(self, news: msg.News) -> None:
+        """Begin a new life if the syncer has granted one, and apply the news unless outdated."""
+        state = self.state
+        if news.incarnation != state.incarnation:
+            self._begin_life(news.incarnation)
+        if news.epoch == state.epoch and news.number <= state.news_number:
+            return  # a newer message, which covers this one, arrived first
+        if news.epoch > state.epoch and news.run.merged < state.run.merged:
+            # A restart never loses a merge, so this was `atoll rollback`, which ends all lives.
+            self._out.note("rollback", "the run was rolled back: loading its older model")
+        state.epoch, state.news_number = news.epoch, news.number
+        self._apply_news(news)
+
+    def _defect_of(self, news: msg.News) -> str:
+        """What is wrong with a message from the syncer; empty if it is valid."""
         if news.run.budget <= 0 or news.run.merged < 0:
             return f"{news.run.merged} merged out of a budget of {news.run.budget}"
         for fragment in news.fragments:
-            if not self._fragments.is_possible(fragment):
+            if not self._fragments.is_valid(fragment):
                 number, version = fragment.fragment, fragment.version
                 return f"fragment {number}: version {version}, call {fragment.call}"
         return ""
 
     def _apply_news(self, news: msg.News) -> None:
         state = self.state
-        state.begun = state.begun or news.phase != INITIAL
+        state.has_run_begun = state.has_run_begun or news.phase != INITIAL
         state.coding, state.initial_digest = news.coding, news.initial_digest
-        state.is_asked_for_initial = news.initialise and not state.begun
+        state.is_asked_for_initial = news.initialise and not state.has_run_begun
         if news.run.must_stop and not state.run.must_stop:
             self._out.note("finishing", "this site's part is trained: waiting for the run")
         state.run = news.run._replace(done_step=state.steps_before + news.run.done_step)
@@ -412,7 +458,7 @@ class LearnerCore:
         state.warning = news.warning
         if news.phase not in (INITIAL, FINISHING, ENDED):
             state.is_too_slow = news.is_too_slow
-        self._fragments.heard(news)
+        self._fragments.on_news(news)
         state.versions = max(
             state.versions, total(max(0, holding.latest) for holding in state.holdings)
         )
@@ -425,12 +471,12 @@ class LearnerCore:
         """
         state = self.state
         if state.incarnation:
-            state.own = UNUSED
+            state.own_weights.status = UNUSED
             self._out.note(
                 "new_life", "joining again from the run's current model; unmerged work is dropped"
             )
         self._fragments.start_over()
-        state.incarnation, state.heard = incarnation, 0
+        state.incarnation, state.news_number = incarnation, 0
         self._must_report = True
         state.run = state.run._replace(leases=())
         state.steps_before, state.tokens_before = state.loop.step, state.loop.tokens
@@ -446,16 +492,17 @@ class LearnerCore:
         elif news.final:
             self._stop(Reason(news.refused, news.why, news.problem), failed=True)
         elif news.refused != LIFE_OVER:
-            self._out.note(news.refused, news.why)  # the next beat asks again
+            self._out.note(news.refused, news.why)  # the next heartbeat asks again
         elif news.incarnation == self.state.incarnation:  # else it's late news about an old life
             self._begin_life(0)
 
     # ------------------------------------------------------------ steps and progress
 
     def _boundary(self, event: ev.Boundary) -> None:
+        """The loop is between two steps: record its counters and the orders it carried out."""
         state, before = self.state, self.state.loop
         # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
-        # report with a bad step time. The driver never sends either, but an edited tape might.
+        # report with a bad step time. The driver never sends either, but a replay might.
         has_good_time = math.isfinite(event.step_s) and event.step_s >= 0
         goes_backwards = event.step < before.step or event.tokens < before.tokens
         if goes_backwards or not has_good_time:
@@ -464,15 +511,18 @@ class LearnerCore:
             )
             return
         stepped = event.step > before.step
-        has_changed = stepped or bool(event.cuts) or event.steps_ahead != before.steps_ahead
-        if before.steps_ahead == 0 and event.steps_ahead:
-            state.stepped_s = state.now_s  # the loop goes on after all
-        has_changed = has_changed or event.ahead != before.ahead
-        state.loop = event
-        if stepped:
+        has_resumed = before.steps_ahead == 0 and event.steps_ahead != 0  # it had stopped training
+        if stepped or has_resumed:
             state.stepped_s = state.now_s
+        has_changed = (
+            stepped
+            or bool(event.cuts)
+            or event.steps_ahead != before.steps_ahead
+            or event.ahead != before.ahead
+        )
+        state.loop = event
         self._fragments.carried_out(event)
-        # A learner without a life only reports to ask for one, and once per beat is enough.
+        # A learner without a life only reports to ask for one, and once per heartbeat is enough.
         self._must_report = bool(state.incarnation) and has_changed
 
     # ------------------------------------------------------------ leaving
@@ -493,12 +543,13 @@ class LearnerCore:
         self._fragments.leave()
 
     def _leave(self, why: str, code: str = "left", failed: bool = False) -> None:
-        """Say goodbye, and stop."""
+        """Tell the syncer that the learner is leaving, and stop."""
         if self.state.incarnation:
             self._report(why or "it was told to leave", self.state.is_done and not failed)
         self._stop(Reason(code, why), failed)
 
     def _stop(self, reason: Reason, failed: bool) -> None:
+        """Cancel everything and enter the final phase, without telling the syncer."""
         self._fragments.end(reason)
         self.state.enter(OVER)
         if self.state.tokens and not failed:  # statistics would only clutter an error message
@@ -507,11 +558,11 @@ class LearnerCore:
         self._out.add(fx.Over(failed, reason))
 
     def _share_sent(self) -> float:
-        """The share of this life's training that is merged, or at the syncer."""
+        """The share of this life's training that is merged or in flight, from 0 to 1."""
         trained, ledgers = self.state.tokens, [holding.ledger for holding in self.state.holdings]
         sent = total(ledger.merged + ledger.in_flight for ledger in ledgers)
-        # With several processes, a pseudo-gradient has the work of one more step than its tokens
-        # say.
-        whole_ones = [ledger for ledger in ledgers if ledger.sent_step == self.state.steps]
-        sent += total(ledger.open(trained) for ledger in whole_ones)
+        # With several processes, a pseudo-gradient contains one more step than its token count
+        # says. So if it reaches the last step, the tokens that look unsent were sent too.
+        fully_sent = [ledger for ledger in ledgers if ledger.sent_step == self.state.steps]
+        sent += total(ledger.open_tokens(trained) for ledger in fully_sent)
         return sent / (trained * len(ledgers))

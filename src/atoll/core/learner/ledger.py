@@ -1,13 +1,15 @@
-"""What became of every token of one learner's life, for one fragment.
+"""Accounts for every token that a learner has trained since it joined, for one fragment.
 
-    merged      its work is in a version
-    dropped     for a reason, such as "overwritten"
-    in flight   it is in a pseudo-gradient whose fate isn't known yet
+`fragments.py` keeps one ledger for each fragment of the model, and uses it to decide which work
+goes into the next pseudo-gradient. Each token is in one of four states:
+
+    merged      its work is in a version of the shared model
+    dropped     its work was discarded, for a reason such as "overwritten"
+    in flight   it is in a pseudo-gradient that the syncer may still merge
     open        it was trained, but isn't in a pseudo-gradient yet
 
 These must add up to the total number of tokens trained (`balance` checks this). Otherwise work has
-been lost or counted twice. Here is the example from `fragments.py`, with
-`receipt = "keep"`:
+been lost or counted twice. For example, with 100 tokens per step:
 
     pseudo-gradient 1 after step 5    0 to 500 in flight                      origin 0
     step 8                            0 to 500 in flight, 500 to 800 open     origin 0
@@ -18,9 +20,9 @@ pseudo-gradient starts there. So a later pseudo-gradient includes the earlier on
 to 800 are 800 tokens in flight, not 1,300.
 
 **A lone pseudo-gradient** is one whose work is no longer in the learner's parameters. Say that
-version 1 came without pseudo-gradient 1, under `unmerged = "drop"`. The learner drops the 300
-tokens after the cut, and the origin is 800. But the syncer still has pseudo-gradient 1, and may
-merge its 500 tokens into version 2.
+version 1 came without pseudo-gradient 1, and overwrote the parameters (`unmerged = "drop"`). The
+learner drops the 300 open tokens, and the origin is 800. But the syncer still has pseudo-gradient
+1, and may merge its 500 tokens into version 2.
 """
 
 from __future__ import annotations
@@ -33,13 +35,18 @@ from atoll.core.ids import USUAL, Coding, PseudoGradient, PseudoGradientId
 
 @dataclass(slots=True)
 class FragmentLedger:
-    """Token accounting for one fragment in one life. All counts start at 0 with each life."""
+    """Token accounting for one fragment. All counts restart at 0 when the learner rejoins."""
 
     origin: int = 0
+    """The token count at which the unmerged work in the parameters begins."""
     origin_step: int = 0
+    """The step count at `origin`."""
     merged: int = 0
+    """The number of merged tokens."""
     dropped: dict[str, int] = field(default_factory=dict)
+    """The number of dropped tokens, by reason code."""
     outstanding: list[PseudoGradient] = field(default_factory=list)
+    """The pseudo-gradients in flight, oldest first."""
 
     def cut(
         self,
@@ -52,8 +59,8 @@ class FragmentLedger:
         sync_interval: int = 0,
         coding: Coding = USUAL,
     ) -> PseudoGradient:
-        """Put all work since the origin into a pseudo-gradient, at this step and count of trained
-        tokens.
+        """Record a pseudo-gradient with all work since the origin. `step` and `trained` are the
+        learner's current counts of steps and tokens.
         """
         assert trained >= self.origin, "a pseudo-gradient cannot end before its work begins"
         num_steps = step - self.origin_step
@@ -64,23 +71,24 @@ class FragmentLedger:
         return pseudo_gradient
 
     def find(self, number: int) -> PseudoGradient | None:
-        """The pseudo-gradient with this number, if its fate isn't known yet."""
+        """The pseudo-gradient with this number, if it is in flight."""
         return next((each for each in self.outstanding if each.id.number == number), None)
 
-    def holds(self, pseudo_gradient: PseudoGradient) -> bool:
+    def is_in_parameters(self, pseudo_gradient: PseudoGradient) -> bool:
         """Whether the work of this pseudo-gradient is still in the parameters."""
         return pseudo_gradient.first_token >= self.origin
 
     def merge(self, number: int) -> list[PseudoGradient]:
-        """A pseudo-gradient was merged, so settle all outstanding ones. Older ones are
-        contained in it, and newer ones overlap it, so merging them would count some work twice.
+        """Record that a pseudo-gradient was merged. Returns all that were in flight, because none
+        of them can be merged now: older pseudo-gradients are contained in the merged one and newer
+        ones overlap it, so some work would count twice.
         """
         merged = self.find(number)
         assert merged is not None, "only an outstanding pseudo-gradient can be merged"
         settled, lone_tokens = self.outstanding, self._lone_tokens()
         self.outstanding = []
         self.merged += merged.tokens
-        if self.holds(merged):
+        if self.is_in_parameters(merged):
             self._drop("replaced", lone_tokens)
             self.origin = merged.end_token
             self.origin_step = merged.at_step
@@ -101,7 +109,9 @@ class FragmentLedger:
         return pseudo_gradient
 
     def give_up(self, step: int, trained: int, code: str) -> None:
-        """Drop all work beyond the base from the parameters. Work in flight stays in flight."""
+        """Record that an install has overwritten the learner's work. Open tokens are dropped, and
+        pseudo-gradients in flight become lone.
+        """
         covered = self._covered_end()
         assert trained >= covered
         self._drop(code, trained - covered)
@@ -114,38 +124,43 @@ class FragmentLedger:
 
     @property
     def in_flight(self) -> int:
-        """Tokens in pseudo-gradients whose fate isn't known."""
+        """Tokens in pseudo-gradients that the syncer may still merge, each counted once."""
         return self._lone_tokens() + self._covered_end() - self.origin
 
     @property
-    def covered(self) -> bool:
+    def outstanding_in_parameters(self) -> list[PseudoGradient]:
+        """The pseudo-gradients in flight whose work is still in the parameters, oldest first."""
+        return [each for each in self.outstanding if self.is_in_parameters(each)]
+
+    @property
+    def is_covered(self) -> bool:
         """Whether some of the work in the parameters is in flight."""
         return self._covered_end() > self.origin
 
     @property
     def sent_step(self) -> int:
-        """The step up to which all work is settled or in flight."""
+        """The step up to which all work is merged, dropped or in flight."""
         return max([self.origin_step, *(each.at_step for each in self.outstanding)])
 
-    def open(self, trained: int) -> int:
+    def open_tokens(self, trained: int) -> int:
         """Tokens that aren't in any pseudo-gradient yet."""
         return trained - self._covered_end()
 
     def balance(self, trained: int) -> int:
         """Zero if every token is accounted for exactly once."""
-        return self.merged + self.dropped_tokens + self.in_flight + self.open(trained) - trained
+        return (
+            self.merged + self.dropped_tokens + self.in_flight + self.open_tokens(trained) - trained
+        )
 
     def _covered_end(self) -> int:
         """The token count up to which the work in the parameters is in some pseudo-gradient."""
-        return max(
-            [self.origin, *(each.end_token for each in self.outstanding if self.holds(each))]
-        )
+        return max([self.origin, *(each.end_token for each in self.outstanding_in_parameters)])
 
     def _lone_tokens(self) -> int:
         """Tokens of all lone pseudo-gradients together, each counted once."""
         tokens, end = 0, 0
         for pseudo_gradient in self.outstanding:
-            if not self.holds(pseudo_gradient):
+            if not self.is_in_parameters(pseudo_gradient):
                 tokens += max(0, pseudo_gradient.end_token - max(end, pseudo_gradient.first_token))
                 end = max(end, pseudo_gradient.end_token)
         return tokens

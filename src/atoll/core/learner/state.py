@@ -1,12 +1,17 @@
-"""Everything that a learner's core remembers, as plain values that can be saved and restored.
+"""The state of `LearnerCore`, as plain values that can be saved and restored for a replay.
 
-Its phases, in the order of `NEXT_PHASES`:
+Only the code in this package changes the state. `core.py` explains the terms with an example. In
+short: a *cut* copies a fragment to make a pseudo-gradient, an *install* applies a merged version,
+and both happen at a *boundary* between two steps. A *life* lasts from when the syncer admits the
+learner until the learner leaves or is timed out.
+
+A learner goes through these phases (`NEXT_PHASES`):
 
     apart      the loop hasn't called `join` yet
     joining    downloading and installing every fragment
-    training
+    training   the loop is running
     leaving    the loop has ended, and the learner sends its remaining work
-    over       it has stopped permanently
+    over       the learner has stopped permanently
 
 If the syncer ends the learner's life, the phase stays `training`, because the loop keeps going.
 """
@@ -37,11 +42,11 @@ NEXT_PHASES = {
     OVER: (),
 }
 
-UNREAD, READING, HELD, UNUSED = "unread", "reading", "held", "unused"
-"""What has become of the weights that the learner began with, see `start.py`."""
+UNREAD, READING, INSTALLED, UNUSED = "unread", "reading", "installed", "unused"
+"""The values of `OwnWeights.status`."""
 
 NON_FINITE = "non_finite"
-"""Code for parameters with infinite or NaN values."""
+"""The reason code for parameters with infinite or NaN values."""
 
 LAST_CUT = -1
 """Used in place of a round number for a cut that is taken because the learner is leaving."""
@@ -50,7 +55,7 @@ BEFORE_FIRST_STEP = Boundary(step=0, tokens=0, step_s=0.0)
 
 @dataclass(slots=True)
 class Holding:
-    """One fragment at the learner. Versions are -1 if there is none yet.
+    """What the learner knows about one fragment of the model. A version of -1 means none.
 
     A version passes through these fields in order. For example, version 8 replaces version 7:
 
@@ -64,38 +69,46 @@ class Holding:
     """
 
     number: int
+    """The fragment's number."""
 
     base: int = -1
     """The installed version. The learner's own work is the difference from it."""
     latest: int = -1
-    """The newest announced version. The next fields are its digest and when it was announced."""
+    """The newest version that the syncer has announced."""
     digest: str = ""
-    heard_s: float = 0.0
+    """The digest of `latest`."""
+    announced_s: float = 0.0
+    """When `latest` was announced."""
     merged_number: int = 0
-    """This life's last merged pseudo-gradient, and the version that contains it."""
+    """The number of this life's last merged pseudo-gradient; 0 for none."""
     merged_in: int = -1
+    """The version that contains pseudo-gradient `merged_number`."""
 
     fetching: int = -1
+    """The version that is being downloaded."""
     fetched: int = -1
-    full: bool = False
+    """The newest downloaded version."""
+    needs_full_fetch: bool = False
     """Download all values next time, because applying the changes gave the wrong digest."""
     fetch_began_s: float = 0.0
-    fetch_again_s: float = NEVER
+    fetch_retry_at_s: float = NEVER
+    """When a failed download may be retried."""
     install: InstallOrder | None = None
     """The install ordered for the next boundary."""
 
     call: int = 0
-    """The round that asks for a pseudo-gradient, or `LAST_CUT`; 0 for none."""
+    """The round that is waiting for a pseudo-gradient, or `LAST_CUT`; 0 for none."""
     called_s: float = 0.0
     """When the call arrived."""
     last_call: int = 0
-    called_on: int = 0
-    """The latest version when `last_call` was heard."""
+    """The newest round that has asked for a pseudo-gradient, even if it has been answered."""
+    latest_at_call: int = 0
+    """The fragment's newest version when `last_call` arrived."""
     cut_coding: Coding = USUAL
-    """The coding of the cut that was ordered last."""
+    """How the last ordered cut is compressed."""
     cut: PseudoGradientId | None = None
     """The cut ordered for the next boundary, in answer to `call`."""
-    tried: int = -1
+    last_cut_origin: int = -1
     """The value of `ledger.origin` when the last pseudo-gradient was taken."""
     ledger: FragmentLedger = field(default_factory=FragmentLedger)
 
@@ -116,9 +129,29 @@ class Transfer:
 
     fragment: int
     number: int
-    under_way: bool = False
-    again_s: float = NEVER
+    """The pseudo-gradient's number."""
+    is_active: bool = False
+    retry_at_s: float = NEVER
     pause_s: float = 0.0
+    """The pause after the last failure. It doubles with each failure."""
+
+
+@dataclass(slots=True)
+class OwnWeights:
+    """The weights that the learner's script has loaded. If they equal the run's initial weights,
+    the learner needn't download version 0 (`start.py`).
+
+        UNREAD      the learner may use them, but doesn't know yet whether it came early enough
+        READING     they are being read and hashed, one fragment at a time
+        INSTALLED   all were read, and they serve as version 0
+        UNUSED      the learner downloads the model instead
+    """
+
+    status: str = UNUSED
+    digest: str = ""
+    """The digest of all fragments; empty until they have been read."""
+    read_s: float = 0.0
+    """When reading ended."""
 
 
 @dataclass(slots=True)
@@ -127,84 +160,97 @@ class LearnerState:
 
     name: str
     process: str = ""
+    """Tells this process apart from other processes that have joined under the same name."""
     phase: str = APART
     now_s: float = 0.0
 
+    # The connection to the syncer.
     incarnation: int = 0
     """The number of this life; 0 while the learner asks for one."""
     linked: bool = False
+    """Whether the control connection to the syncer is open."""
     epoch: int = 1
-    """The syncer's epoch, see `SyncerState`."""
-    heard: int = 0
-    """The number of the newest news from this syncer."""
+    """The newest syncer epoch seen. It rises whenever a syncer takes over the run."""
+    news_number: int = 0
+    """The number of the newest message from the current syncer."""
     versions: int = 0
     """The sum, over all fragments, of the newest version number heard of in any life."""
-    said: int = 0
-    """The number of the last report sent to the syncer."""
+    num_reports: int = 0
+    """How many reports were sent to the syncer. It also numbers them."""
     beat_at_s: float = NEVER
+    """When the next heartbeat is due."""
 
+    # Fragments and transfers.
     holdings: list[Holding] = field(default_factory=list)
     transfers: list[Transfer] = field(default_factory=list)
     next_number: int = 1
+    """The number of the next pseudo-gradient."""
     tau: int = 1
     """Steps from call to install, as given in the newest call."""
     coding: Coding = USUAL
-    """How the syncer wants the next pseudo-gradients."""
+    """How the syncer wants the next pseudo-gradients to be compressed."""
     link: LinkMeasured = field(default_factory=LinkMeasured)
     fetch_s: float = 0.0
     """Smoothed time from the announcement of a version until it is downloaded."""
 
+    # The training loop.
     loop: Boundary = BEFORE_FIRST_STEP
     """The loop's newest report. A new life doesn't reset its counts."""
     steps_before: int = 0
-    """The loop's counts when this life began."""
+    """The loop's step count when this life began."""
     tokens_before: int = 0
+    """The loop's token count when this life began."""
     stepped_s: float = 0.0
     """When the last step ended."""
     busy: str = ""
+    """What the loop is doing instead of training, such as evaluating; empty while it trains."""
     signs_of_life: int = 0
+    """How often the loop has shown activity other than a step, such as a forward pass."""
     troubles: list[str] = field(default_factory=list)
-    """This learner's own problems, as codes from `syncer/causes.py`."""
+    """What is wrong with this learner's link, as codes from `core/troubles.py`."""
     plan: Plan | None = None
+    """The site's job and assignment, which are sent when asking to join."""
     training: str = ""
+    """The kind of training, such as a fine-tune, as a code from `core/scaling.py`."""
     resumes: bool = False
+    """Whether the site was started by hand, so that joining continues a suspended run."""
     warning: str = ""
     """What the syncer last found wrong with this learner's work."""
     is_too_slow: bool = False
-    """Whether rounds don't wait for its link, or didn't until the run began to end."""
-    num_not_finite: int = 0
+    """Whether the link is too slow for rounds to wait for. Frozen once the run begins to end."""
+    num_non_finite: int = 0
     """How many of the latest pseudo-gradients in a row had infinite or NaN values."""
     non_finite_step: int = 0
-    """The step of the first of them."""
+    """The step of the first pseudo-gradient in that streak."""
 
-    begun: bool = False
-    """The run has a version 0."""
+    # The start and the end of the run.
+    has_run_begun: bool = False
+    """Whether the syncer has stopped collecting the initial weights (version 0)."""
     initial_digest: str = ""
-    """The digest of the run's initial weights, see `News`."""
-    own: str = UNUSED
-    """`HELD` if the own weights were installed as version 0. Then follow their digest, and when."""
-    own_digest: str = ""
-    own_read_s: float = 0.0
+    """The digest of the run's initial weights; empty if the syncer doesn't know it."""
+    own_weights: OwnWeights = field(default_factory=OwnWeights)
     is_asked_for_initial: bool = False
-    """The syncer wants version 0 from this learner."""
+    """Whether the syncer wants version 0 from this learner."""
     is_sending_initial: bool = False
-    """Version 0 is being uploaded."""
-    initialise_at_s: float = 0.0
-    """When to try again after a failure."""
+    """Whether version 0 is being uploaded."""
+    resend_initial_at_s: float = 0.0
+    """The earliest time for uploading version 0 again."""
     run: RunProgress = field(default_factory=RunProgress)
+    """The run's progress, from the syncer's newest message."""
     ended_why: str = ""
-    """Why the run ended, if it has. Each download that moves puts off `end_at_s`, the deadline for
-    the last versions."""
+    """Why the run has ended; empty while it goes on."""
     end_at_s: float = NEVER
+    """The deadline for downloading the final model. Progress in a download extends it."""
 
+    # Leaving.
     leave_why: str = ""
     is_done: bool = True
     """Whether the learner is leaving because its loop ended on its own."""
     settle_at_s: float = NEVER
-    """Until this time, a leaving learner's last pseudo-gradients wait for the fates of earlier
-    pseudo-gradients.
-    """
+    """Until this time, a leaving learner waits to hear whether its earlier pseudo-gradients were
+    merged, before it cuts the last ones."""
     leave_at_s: float = NEVER
+    """When a leaving learner stops, even if it has unsent work."""
 
     @property
     def tokens(self) -> int:
@@ -218,15 +264,15 @@ class LearnerState:
 
     @property
     def origins(self) -> tuple[int, ...]:
-        """See `Standing`."""
+        """For each fragment, the step up to which the learner's work is merged or dropped."""
         return tuple(holding.ledger.origin_step for holding in self.holdings)
 
     @property
     def progress(self) -> RunProgress:
-        """What the loop gets to see."""
+        """The run's progress for the training loop, with the fields that only the learner knows."""
         settled = self.steps_before + total(self.origins) // len(self.holdings)
         is_over = bool(self.ended_why)
-        return self.run._replace(settled=settled, is_over=is_over, has_begun=self.begun)
+        return self.run._replace(settled=settled, is_over=is_over, has_begun=self.has_run_begun)
 
     @property
     def has_stopped(self) -> bool:
@@ -234,7 +280,7 @@ class LearnerState:
         return self.loop.steps_ahead == 0 or self.phase == LEAVING
 
     def enter(self, phase: str) -> None:
-        """Enter the next phase."""
+        """Change the phase. The transition must be in `NEXT_PHASES`."""
         assert phase in NEXT_PHASES[self.phase], f"no learner goes from {self.phase} to {phase}"
         self.phase = phase
 

@@ -20,7 +20,7 @@ from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.learner.state import HELD, OVER, READING, LearnerState
+from atoll.core.learner.state import INSTALLED, OVER, READING, LearnerState
 from atoll.core.method.state import Fragment
 from atoll.core.settings import ProtocolSettings
 from atoll.core.syncer.state import SyncerState
@@ -233,7 +233,7 @@ def check_learner(state: LearnerState) -> list[str]:
             wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
         if holding.ledger.origin > state.tokens:
             wrong.append(f"fragment {holding.number} counts more tokens than were trained")
-        is_own = holding.base == 0 and state.own in (READING, HELD)
+        is_own = holding.base == 0 and state.own_weights.status in (READING, INSTALLED)
         if holding.base > holding.latest and not is_own:
             wrong.append(f"fragment {holding.number} holds a version that was never announced")
         if holding.cut is not None:
