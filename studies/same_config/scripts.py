@@ -39,7 +39,7 @@ from harness import parser_of, write_results
 from same_config import script_tasks as tasks
 
 COUNTED = Path(__file__).with_name("counted.py")
-LEAST_GAIN, LEAST_ROWS, MOST_ROWS = 0.9, 0.97, 1.1
+LEAST_GAIN, MIN_SLICE_SAMPLES, MOST_ROWS = 0.9, 0.97, 1.1
 
 
 @dataclass(frozen=True)
@@ -178,7 +178,7 @@ def step_cpu_s(steps: list[list[float]]) -> float:
 
 
 def meets_aims(case: Case, result: dict[str, Any]) -> bool:
-    has_rows = bool(case.kills_after_steps) or LEAST_ROWS <= result["rows"] <= MOST_ROWS
+    has_rows = bool(case.kills_after_steps) or MIN_SLICE_SAMPLES <= result["rows"] <= MOST_ROWS
     gain: float = min(result["export"], *result["saved"])
     return has_rows and gain >= LEAST_GAIN
 

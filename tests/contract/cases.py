@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from atoll.core.job import Data, Job, RunRules, assign
-from atoll.core.placeholders import UNMARKED, divided
+from atoll.core.placeholders import NO_PLACEHOLDERS, divided
 from atoll.core.plans import Plan
 from atoll.core.settings import DataSetting
 
@@ -113,7 +113,7 @@ class Case:
         return self.epochs * machine.num_samples // (machine.batch_size * self.accumulation)
 
     def plan_of(self, machine: Machine) -> Plan:
-        size, steps, marks = machine.batch_size, self.steps_of(machine), UNMARKED
+        size, steps, marks = machine.batch_size, self.steps_of(machine), NO_PLACEHOLDERS
         if self.way == "marked" and self.M > 1:
             command = f"{size} {{length:{steps}}}"
             if self.marks_batch:
@@ -137,7 +137,7 @@ class Case:
         if self.way in ("rl_trainer", "rl_loop"):
             job = replace(job, training="reinforcement")
         return Plan(
-            job, assign(job, RunRules(self.M, has_length=self.has_steps_option, marks=marks))
+            job, assign(job, RunRules(self.M, has_length=self.has_steps_option, placeholders=marks))
         )
 
     def loop_steps(self, machine: Machine) -> int:

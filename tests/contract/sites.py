@@ -36,7 +36,7 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.core.workload.dealing import Epochs, Hand, Heard, Slicer
+from atoll.core.workload.dealing import Epochs, Heard, LoaderState, Slicer
 from atoll.core.workload.order import EpochOrder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.node.endings import Attempt, ExitReason, after_attempt, after_failure
@@ -66,8 +66,8 @@ class Shuffled:
     def __init__(self, num_samples: int, batch_size: int, seed: str) -> None:
         self._num_samples, self._batch_size, self._seed = num_samples, batch_size, seed
 
-    def between(self, turn: int, first: int, stop: float) -> Iterator[list[int]]:
-        order, size = _permutation(self._num_samples, f"{self._seed}/{turn}"), self._batch_size
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[list[int]]:
+        order, size = _permutation(self._num_samples, f"{self._seed}/{epoch}"), self._batch_size
         for start in range(first * size, int(min(stop * size, len(order))), size):
             yield order[start : start + size]
 
@@ -98,11 +98,11 @@ class Loader:
             )
             num_batches = 1 + machine.num_prefetched + RESERVE_STEPS * assignment.accumulation
             self.rows.reserve(size * num_batches)
-        self._hand = Hand(
+        self._hand = LoaderState(
             common=Shuffled(length, size, "run"),
             own=Shuffled(length, size, f"life {life}"),
             num_batches=length // size,
-            batch_rows=size,
+            batch_samples=size,
             start=0 if has_own_data else run.seat * (length // size) // case.M % (length // size),
             leases=self.rows,
         )
@@ -115,12 +115,12 @@ class Loader:
         self.slicer.num_prefetched = machine.num_prefetched
         self._batches = self._dealt(first=len(self._queue) + self._is_loop)
         if case.bug == "ignores_sampler":
-            own = (batch for turn in count() for batch in scripts.between(turn, 0, length))
+            own = (batch for epoch in count() for batch in scripts.between(epoch, 0, length))
             self._batches = (batch for _, batch in zip(self._batches, own, strict=False))
         if case.way == "stream":
             num_ahead = machine.num_prefetched + MARGIN_STEPS * assignment.accumulation
             margin = num_ahead * size * (case.M + len(run.added_at))
-            self.seat = StreamSeat(run, case.M, run.stream_row, margin)
+            self.seat = StreamSeat(run, case.M, run.stream_position, margin)
             samples = self.seat.samples_of(range(10**12))
             self._batches = iter(lambda: list(islice(samples, size)), [])
 
@@ -131,7 +131,7 @@ class Loader:
             elif self._plan.assignment.reading == "sliced":
                 yield from self.slicer.epoch(self._hand, first)
             else:
-                yield from self._hand.own_pass(first)
+                yield from self._hand.own_epoch(first)
             first = 0
 
     def step(self) -> list[int]:
@@ -145,7 +145,7 @@ class Loader:
             self.inputs.see(torch.tensor([(self._dataset, sample) for sample in batch]))
             self._epochs.begin_batch()
             samples += batch
-        self.inputs.end_step(str(self.seat.start if self.seat else self._hand.turn))
+        self.inputs.end_step(str(self.seat.start if self.seat else self._hand.epoch))
         self.slicer.stepped()
         self._epochs.stepped(run.done)
         if self.seat is not None:
@@ -155,7 +155,7 @@ class Loader:
     @property
     def received(self) -> Received:
         row = self.seat.position if self.seat else 0
-        return self.inputs.received._replace(stream_row=row, sliced=self.slicer.progress)
+        return self.inputs.received._replace(stream_position=row, sliced=self.slicer.progress)
 
 
 class Site(LearnerNode):

@@ -1,4 +1,4 @@
-"""Marks in a command: what they become, what a site is then assigned, and what Atoll suggests."""
+"""Placeholders in a command: what they become, what a site is assigned, and what is suggested."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from atoll.core.job import Data, Job, RunRules, assign
 from atoll.core.messages import Standing
-from atoll.core.placeholders import Marks, divided, for_loop, for_trainer
+from atoll.core.placeholders import Placeholders, divided, for_loop, for_trainer
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
 from atoll.core.settings import SettingsError
@@ -16,24 +16,24 @@ from core.workload.test_length import Run
 @pytest.mark.parametrize(
     ("command", "num_sites", "run", "marks"),
     [
-        ("-a {batch:8} -n 500", 4, "-a 2 -n 500", Marks(4, 2)),
-        ("-a={batch:8}", 3, "-a=4", Marks(2, 4)),
-        ("n={length:500} w={length:50}", 4, "n=125 w=13", Marks(is_shortened=True)),
-        ("{batch:2} {length:500}", 4, "1 250", Marks(2, 1, is_shortened=True)),
-        ("{batch:2} {length:500}", 2, "1 500", Marks(2, 1)),
-        ("{batch:3} {length:1}", 1, "3 1", Marks(1, 3)),
+        ("-a {batch:8} -n 500", 4, "-a 2 -n 500", Placeholders(4, 2)),
+        ("-a={batch:8}", 3, "-a=4", Placeholders(2, 4)),
+        ("n={length:500} w={length:50}", 4, "n=125 w=13", Placeholders(is_shortened=True)),
+        ("{batch:2} {length:500}", 4, "1 250", Placeholders(2, 1, is_shortened=True)),
+        ("{batch:2} {length:500}", 2, "1 500", Placeholders(2, 1)),
+        ("{batch:3} {length:1}", 1, "3 1", Placeholders(1, 3)),
     ],
 )
-def test_numbers_are_divided(command: str, num_sites: int, run: str, marks: Marks) -> None:
+def test_numbers_are_divided(command: str, num_sites: int, run: str, marks: Placeholders) -> None:
     assert divided(command, num_sites) == (run, marks)
-    assert Marks.from_text(marks.to_text()) == marks
+    assert Placeholders.from_text(marks.to_text()) == marks
 
 
 @pytest.mark.parametrize(
     "word", ["{epoch:02d}-{step}", "{batch:04d}", "{lr: 0.1}", "${length:-5}", "{a:1}", "{site}"]
 )
 def test_other_braces_are_the_commands_own(word: str) -> None:
-    assert divided(word, 2) == (word, Marks())
+    assert divided(word, 2) == (word, Placeholders())
 
 
 @pytest.mark.parametrize(
@@ -55,22 +55,27 @@ def test_mistakes(command: str, error: str) -> None:
 @pytest.mark.parametrize(("accumulation", "division"), [(1, 2), (4, 4)])
 def test_marked_trainer_trains_the_rows_of_its_config(accumulation: int, division: int) -> None:
     job = Job(Data(4), accumulation, steps=100)
-    found = assign(job, RunRules(4, marks=Marks(2, 4)))
+    found = assign(job, RunRules(4, placeholders=Placeholders(2, 4)))
     assert found.division == division
     assert found.steps * found.step_size == 100 * accumulation * 8
 
 
 @pytest.mark.parametrize(
     ("marks", "factor"),
-    [(Marks(4, 1), 1.4), (Marks(is_shortened=True), 2.8), (Marks(2, 1), 0.99), (Marks(), 1)],
+    [
+        (Placeholders(4, 1), 1.4),
+        (Placeholders(is_shortened=True), 2.8),
+        (Placeholders(2, 1), 0.99),
+        (Placeholders(), 1),
+    ],
 )
-def test_rate_of_a_loop_follows_its_marks(marks: Marks, factor: float) -> None:
+def test_rate_of_a_loop_follows_its_marks(marks: Placeholders, factor: float) -> None:
     run, job = Run(4, allow_duplicate_work=True), Job(steps=100, ends_itself=True)
-    plan = Plan(job, assign(job, RunRules(4, marks=marks)))
+    plan = Plan(job, assign(job, RunRules(4, placeholders=marks)))
     for name in "abcd":
         run.tell(Standing(name, "p", "l", 1, plan=plan, training=FINE_TUNE))
     assert run.news["d"].run.scaling.rate_factor == factor
-    if marks in (Marks(4, 1), Marks(is_shortened=True)):
+    if marks in (Placeholders(4, 1), Placeholders(is_shortened=True)):
         assert run.steps == (400 if marks.is_shortened else 100), "as in the user's command"
 
 

@@ -123,7 +123,7 @@ def test_late_site_lowers_all_of_its_rates_alike(limit: float, went: tuple[float
     weights = [nn.Parameter(torch.zeros(1)) for _ in range(2)]
     groups: list[dict[str, Any]] = [{"params": weights[:1]}, {"params": weights[1:], "lr": 0.5}]
     optimizer = SGD(groups, 1.0)
-    ScaledSteps(optimizer, lambda: Scaling(rate_limit=limit)).hook()
+    ScaledSteps(optimizer, lambda: Scaling(learning_rate_limit=limit)).hook()
     for weight in weights:
         weight.grad = torch.ones(1)
     optimizer.step()

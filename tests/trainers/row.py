@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from atoll.core.placeholders import marks_in
+from atoll.core.placeholders import placeholders_in
 
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "trainers"
@@ -54,7 +54,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @property
     def marks(self) -> str:
         """Those in its command."""
-        return " ".join(f"{{{kind}:{number}}}" for kind, number in marks_in(self.command))
+        return " ".join(f"{{{kind}:{number}}}" for kind, number in placeholders_in(self.command))
 
     @property
     def file(self) -> Path:

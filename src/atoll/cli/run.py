@@ -19,7 +19,7 @@ from atoll.common.protocol import site
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.places import address_of, is_bucket
 from atoll.core.ids import LONGEST_NAME, is_name
-from atoll.core.placeholders import divided, marks_in
+from atoll.core.placeholders import divided, placeholders_in
 from atoll.core.settings import LEAVE_S, SettingsError
 from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.site_program import SiteProgram
@@ -80,7 +80,7 @@ def run(
             f"{command[0]!r} isn't a command that can be run here: check its name, and activate "
             "the environment that has it"
         )
-    has_marks = bool(marks_in(shlex.join(command)))
+    has_marks = bool(placeholders_in(shlex.join(command)))
     log_to_stderr("info")
     if wait_for_optimizer:
         os.environ[site.WAIT_FOR_OPTIMIZER] = "1"

@@ -22,11 +22,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeVar
 
-from atoll.core.placeholders import UNMARKED, Marks, division_of
+from atoll.core.placeholders import NO_PLACEHOLDERS, Placeholders, division_of
 from atoll.core.settings import LARGEST_BUDGET, Training
 
 T = TypeVar("T")
-LEAST_ROWS = 2
+MIN_SLICE_SAMPLES = 2
 """With one row, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
 
 BatchRule = Literal[
@@ -47,7 +47,7 @@ BatchRule = Literal[
 ]
 """The first three make a batch smaller, and with `shortened`, a mark has divided a loop's length.
 The others are reasons for leaving the batch whole."""
-MARKED: tuple[BatchRule, ...] = ("marked", "shortened")
+PLACEHOLDER_RULES: tuple[BatchRule, ...] = ("marked", "shortened")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Data:
     source: str = ""
     """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
 
-    def rows_in_batch(self, replicas: int) -> float:
+    def samples_in_batch(self, replicas: int) -> float:
         """How many of its rows one batch of all processes uses up. That is only a mean if the
         sampler packs or repeats rows.
         """
@@ -104,7 +104,7 @@ class Job:
     ends_itself: bool = False
     """Whether the loop has to run to its own end, and can't be stopped or made longer. Then `steps`
     may be an estimate, and the site trains on a slice of every batch."""
-    least_rows: int = LEAST_ROWS
+    least_rows: int = MIN_SLICE_SAMPLES
     """The smallest such slice on which the model may train."""
     learning_rate: float = 0.0
     """The config's. By default, that of the optimizer."""
@@ -146,7 +146,7 @@ class RunRules:
     """Whether the user has given the run a length of its own, as with `--steps`."""
     is_guest: bool = False
     """Whether this site is a guest."""
-    marks: Marks = UNMARKED
+    placeholders: Placeholders = NO_PLACEHOLDERS
     """What this site's command has had divided. Its job has the divided numbers."""
 
 
@@ -176,12 +176,12 @@ class Assignment:
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
     batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
-    marked = run.marks.division
+    marked = run.placeholders.division
     division = division_of(job.accumulation, run.num_sites // marked) if batch == "divided" else 1
     accumulation = job.accumulation // division
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
     # A loop that does all the work anyway may as well keep its own order.
-    is_part = batch in ("own_length", *MARKED) and job.data.num_batches > 0
+    is_part = batch in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
     if batch == "sliced":
         reading = "sliced"
     elif job.data.order == "indexed" and job.data.num_rows and (is_part or not job.ends_itself):
@@ -189,7 +189,7 @@ def assign(job: Job, run: RunRules) -> Assignment:
     elif job.data.order == "stream":
         reading = "interleaved"
     steps = job.steps_with(accumulation)
-    if job.ends_itself and batch in MARKED:  # the job is only this site's part
+    if job.ends_itself and batch in PLACEHOLDER_RULES:  # the job is only this site's part
         steps *= run.num_sites
     elif job.steps:
         steps *= marked
@@ -208,8 +208,10 @@ def assign(job: Job, run: RunRules) -> Assignment:
 
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
-    if run.marks.division > 1:  # the accumulation may make up for the other sites
-        rest = replace(run, num_sites=run.num_sites // run.marks.division, marks=UNMARKED)
+    if run.placeholders.division > 1:  # the accumulation may make up for the other sites
+        rest = replace(
+            run, num_sites=run.num_sites // run.placeholders.division, placeholders=NO_PLACEHOLDERS
+        )
         return "divided" if _rule_for_trainer(job, rest) == "divided" else "marked"
     if run.num_sites == 1:
         return "alone"
@@ -229,8 +231,8 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
         return "own_length"
     if run.is_guest:
         return "guest"
-    if run.marks.is_shortened or run.marks.division > 1:
-        return "shortened" if run.marks.is_shortened else "marked"
+    if run.placeholders.is_shortened or run.placeholders.division > 1:
+        return "shortened" if run.placeholders.is_shortened else "marked"
     if not run.divide_batch:
         return "turned_off"
     if job.training == "reinforcement":
@@ -272,6 +274,6 @@ class Stretch(NamedTuple):
     sites' batch sizes differ.
     """
 
-    first_row: int
+    first_sample: int
     period: int
     part: BatchSlice

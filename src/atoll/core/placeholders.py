@@ -35,7 +35,7 @@ SCHEDULE = re.compile(r".*(warmup|decay|cooldown)_(steps|iters|epochs)|eval_inte
 INTERVAL = re.compile(r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint|every|interval).*")
 
 
-class Marks(NamedTuple):
+class Placeholders(NamedTuple):
     """What the marks in a site's command have done. By default it has none."""
 
     division: int = 1
@@ -50,13 +50,13 @@ class Marks(NamedTuple):
         return ",".join(str(int(value)) for value in self)
 
     @classmethod
-    def from_text(cls, text: str) -> Marks:
+    def from_text(cls, text: str) -> Placeholders:
         """Read what `to_text` wrote, if anything."""
         division, batch, is_shortened = map(int, (text or "1,0,0").split(","))
         return cls(division, batch, bool(is_shortened))
 
 
-UNMARKED = Marks()
+NO_PLACEHOLDERS = Placeholders()
 
 
 def division_of(number: int, num_sites: int) -> int:
@@ -64,7 +64,7 @@ def division_of(number: int, num_sites: int) -> int:
     return max(b for b in range(1, num_sites + 1) if number % b == 0)
 
 
-def marks_in(command: str) -> list[tuple[str, int]]:
+def placeholders_in(command: str) -> list[tuple[str, int]]:
     """Each mark's kind and number. Raises SettingsError for one that is written wrongly.
 
     Other braces are the command's own, as in `{epoch:02d}` or `{lr: 0.1}`.
@@ -89,7 +89,7 @@ def marks_in(command: str) -> list[tuple[str, int]]:
     return found
 
 
-def _check_length_is_marked(command: str) -> None:
+def _check_length_has_placeholder(command: str) -> None:
     """A loop whose only marks are on intervals would do all of its work at every site."""
     before = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
     if before and all(INTERVAL.fullmatch(word) for word in before):
@@ -99,14 +99,14 @@ def _check_length_is_marked(command: str) -> None:
         )
 
 
-def divided(command: str, num_sites: int) -> tuple[str, Marks]:
+def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
     """The command as each of so many sites runs it. Raises SettingsError."""
-    found = marks_in(command)
+    found = placeholders_in(command)
     batch = dict(found).get("batch", 0)
     division = division_of(batch, num_sites) if batch else 1
     is_shortened = False
     if division < num_sites:
-        _check_length_is_marked(command)
+        _check_length_has_placeholder(command)
     for kind, number in found:
         new = number // division if kind == "batch" else ceil_div(number * division, num_sites)
         if new == number and (division == 1 < num_sites) and (kind == "batch" or number == 1):
@@ -117,7 +117,7 @@ def divided(command: str, num_sites: int) -> tuple[str, Marks]:
             )
         is_shortened |= kind == "length" and new < number
         command = command.replace(f"{{{kind}:{number}}}", str(new))
-    return command, Marks(division, batch // division, is_shortened)
+    return command, Placeholders(division, batch // division, is_shortened)
 
 
 # ---------------------------------------------------------------- suggestions

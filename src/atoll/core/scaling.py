@@ -14,7 +14,7 @@ NEW_GAME = "new_game"
 optimizers, such as a GAN."""
 NOT_NEW = (FINE_TUNE, UNCHECKED, REWARDS)
 NO_LIMIT = 1e18
-RATE = "learning_rate"
+LEARNING_RATE_METRIC = "learning_rate"
 """The metric in which a loop reports its schedule's rate."""
 OUTER_MOMENTUM = 0.3
 MOST_SITES_WITHOUT_MOMENTUM = 2
@@ -30,7 +30,7 @@ class Scaling(NamedTuple):
     rate_factor: float = 1.0
     momentum_power: float = 1.0
     """Adam's beta1 is raised to this power."""
-    rate_limit: float = NO_LIMIT
+    learning_rate_limit: float = NO_LIMIT
     """Its schedule's rate counts as at most this (`workload/loops.py`)."""
     beta2_power: float = 1.0
 
@@ -40,7 +40,7 @@ def outer_momentum(num_sites: int) -> float:
     return OUTER_MOMENTUM if num_sites > MOST_SITES_WITHOUT_MOMENTUM else 0.0
 
 
-def scaled_rate(rate: float, factor: float, ceiling: float) -> float:
+def scaled_learning_rate(rate: float, factor: float, ceiling: float) -> float:
     """The rate of a step. The factor may lower any rate, but lifts none above the ceiling."""
     return min(rate * factor, max(rate, ceiling))
 

@@ -24,7 +24,7 @@ from atoll.common.protocol.passes import Role
 from atoll.common.protocol.private import write_private
 from atoll.common.protocol.site import KEEPS_OFF_HUB, MARKS, WAIT_FOR_OPTIMIZER
 from atoll.common.store.places import is_bucket
-from atoll.core.placeholders import UNMARKED, divided
+from atoll.core.placeholders import NO_PLACEHOLDERS, divided
 from atoll.core.settings import SettingsError
 from atoll.launcher.atoll_package import brought_for
 from atoll.launcher.config.run_file import read_run_file, to_plain
@@ -145,7 +145,7 @@ def bare_parts(
         if file.launch.wait_for_optimizer:
             env[WAIT_FOR_OPTIMIZER] = "1"
         command, marks = divided("" if table is syncer else table.command, run.protocol.M)
-        if marks != UNMARKED:
+        if marks != NO_PLACEHOLDERS:
             command, env[MARKS] = shlex.join(shlex.split(command)), marks.to_text()
         atoll = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
         trainer = (_host_at(table.on, file, places) if table is syncer else table) or SiteTable()

@@ -50,7 +50,7 @@ from atoll.core.outcomes import (
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.received import Received
-from atoll.core.scaling import scaled_rate
+from atoll.core.scaling import scaled_learning_rate
 from atoll.core.workload.changes import HEADING, SiteChanges, lines_of
 from atoll.core.workload.order import EpochOrder
 from atoll.learner.data import (
@@ -535,7 +535,7 @@ class LearnerRuntime:
     def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
         """Apply the run's current scaling to a learning rate and to Adam's beta1."""
         factor, power, limit, _ = self._channel.progress.scaling
-        return scaled_rate(min(rate, limit), factor, self._who.rate_ceiling), beta1**power
+        return scaled_learning_rate(min(rate, limit), factor, self._who.rate_ceiling), beta1**power
 
     @property
     def terms(self) -> RunTerms:

@@ -41,7 +41,7 @@ from atoll.core.scaling import (
     UNCHECKED,
     Scaling,
     scaled_beta2,
-    scaled_rate,
+    scaled_learning_rate,
 )
 from atoll.tensors.layout import Layout
 from atoll.tensors.settings import Start
@@ -140,7 +140,7 @@ def _has_ceiling(group: dict[str, Any]) -> bool:
 def _scaled(rate: Any, factor: float, ceiling: float) -> Any:
     if isinstance(rate, torch.Tensor):  # comparing it would wait for the GPU
         return torch.minimum(rate * factor, rate.clamp(min=ceiling))
-    return scaled_rate(rate, factor, ceiling)
+    return scaled_learning_rate(rate, factor, ceiling)
 
 
 class ScaledSteps:

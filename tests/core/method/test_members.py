@@ -563,7 +563,7 @@ def test_no_new_learner_joins_in_the_last_rounds() -> None:
 
 
 def blocks(effects: list[fx.Effect]) -> list[int]:
-    return [lease.first_row // lease.num_rows for lease in leases_in(effects)]
+    return [lease.first_sample // lease.num_samples for lease in leases_in(effects)]
 
 
 def want(syncer: HandSyncer, name: str, ahead: int, **changes: Any) -> list[int]:

@@ -23,8 +23,8 @@ def granted(book: LeaseBook, life: int, span: int = 1) -> int:
 
 def test_lives_get_different_blocks_and_passes_follow_each_other() -> None:
     book = LeaseBook(25, 10)
-    assert [granted(book, life) for life in (1, 2)] == [0, 1] and book.turn == 0
-    assert granted(book, 1) == 2 and book.turn == 1
+    assert [granted(book, life) for life in (1, 2)] == [0, 1] and book.epoch == 0
+    assert granted(book, 1) == 2 and book.epoch == 1
     granted(book, 1)
     assert [lease.places for lease in book.to_read(1)] == [range(10), range(20, 25), range(25, 35)]
 

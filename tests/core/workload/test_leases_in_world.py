@@ -30,7 +30,7 @@ def first_pass_is_over(run: Run) -> bool:
     """Whether all items of the first pass are merged into every fragment."""
     book = book_of(run)
     ahead = [*book.returned, *(lease.block for lease in leases_of(run))]
-    return book.turn > 0 and min(ahead) * book.size >= ITEMS
+    return book.epoch > 0 and min(ahead) * book.size >= ITEMS
 
 
 def unmerged_items(run: Run) -> list[int]:

@@ -17,8 +17,8 @@ from atoll.core.job import Data, Job
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.received import Received
-from atoll.core.scaling import NO_LIMIT, RATE
-from atoll.core.workload.dealing import Hand, Slicer
+from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
+from atoll.core.workload.dealing import LoaderState, Slicer
 from atoll.core.workload.loops import IS_LATE
 from atoll.core.workload.slices import slices_for
 from atoll.simulator.payload import Payload
@@ -58,7 +58,7 @@ class Scripts(Payload):
     def plan(self, learner: str) -> Plan:
         return self.plans[learner]
 
-    def between(self, turn: int, first: int, stop: float) -> Iterator[list[int]]:
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[list[int]]:
         return (
             list(range(32 * number, 32 * number + 32))
             for number in range(first, int(min(stop, 10**6)))
@@ -66,10 +66,10 @@ class Scripts(Payload):
 
     def start(self, learner: str) -> None:
         slicer = Slicer(self.plans[learner].job, lambda: self.run[learner].core.state.run)
-        self._readers[learner] = slicer, slicer.epoch(Hand(self, self, 10**6, 32, 0), 0)
+        self._readers[learner] = slicer, slicer.epoch(LoaderState(self, self, 10**6, 32, 0), 0)
 
     def metrics(self, learner: str) -> dict[str, float]:
-        return {RATE: 1 - self.run[learner].step / NUM_STEPS}
+        return {LEARNING_RATE_METRIC: 1 - self.run[learner].step / NUM_STEPS}
 
     def received(self, learner: str) -> Received:
         return Received(sliced=self._readers[learner][0].progress)
@@ -154,9 +154,9 @@ def test_restarted_loop_goes_on_where_its_seat_was_at_the_others_rate(down_s: fl
     run.go(9)
     assert scripts.rows_of("b") == 16
     assert run["b"].core.state.warning == IS_LATE.format("b")
-    limit = run["b"].core.state.run.scaling.rate_limit
+    limit = run["b"].core.state.run.scaling.learning_rate_limit
     assert limit == pytest.approx(1 - run["a"].step / NUM_STEPS, abs=0.05)
-    assert run["a"].core.state.run.scaling.rate_limit == NO_LIMIT
+    assert run["a"].core.state.run.scaling.learning_rate_limit == NO_LIMIT
     scripts.finish()
     assert run["b"].step < 80
     scripts.assert_each_sample_once(num_lost_steps=6)
@@ -188,7 +188,7 @@ def test_oldest_loop_leads_once_every_site_has_been_restarted() -> None:
     for name in "ab":
         run.go(60)[name].kill()
         run[name].revive()
-    limits = [run.go(20)[name].core.state.run.scaling.rate_limit for name in "ab"]
+    limits = [run.go(20)[name].core.state.run.scaling.learning_rate_limit for name in "ab"]
     assert limits == [NO_LIMIT, pytest.approx(0.5, abs=0.1)]
     scripts.finish()
     assert run["a"].step >= NUM_STEPS > run["b"].step
@@ -242,7 +242,7 @@ def test_late_loop_decays_its_rate_if_the_others_have_ended() -> None:
     run = scripts.run.go(0)
     run["b"].kill()
     run.go(600)["b"].revive()
-    limits = [run.go(40)["b"].core.state.run.scaling.rate_limit for _ in range(3)]
+    limits = [run.go(40)["b"].core.state.run.scaling.learning_rate_limit for _ in range(3)]
     assert 1 > limits[0] > limits[1] > limits[2] > 0
 
 
@@ -296,13 +296,13 @@ def test_run_does_not_end_at_an_estimate_of_its_length(steps: int) -> None:
 @settings(max_examples=60)
 @given(st.lists(st.floats(0.01, 100), min_size=1, max_size=9), st.integers(4, 300), st.booleans())
 def test_slices_cover_a_batch_once_unless_it_is_too_small(
-    costs_s: list[float], batch_rows: int, has_batch_norm: bool
+    costs_s: list[float], batch_samples: int, has_batch_norm: bool
 ) -> None:
-    least = 8 if has_batch_norm and batch_rows >= 16 else 2
-    plan = loop(batch_rows, least_rows=least)
-    parts = [part.of(range(batch_rows), least) for part in slices_for(costs_s, [plan])]
+    least = 8 if has_batch_norm and batch_samples >= 16 else 2
+    plan = loop(batch_samples, least_rows=least)
+    parts = [part.of(range(batch_samples), least) for part in slices_for(costs_s, [plan])]
     assert min(map(len, parts)) >= least
-    assert batch_rows % 2 or not any(len(rows) % 2 for rows in parts)
-    if least * len(costs_s) <= batch_rows:
-        assert (parts[0][0], parts[-1][-1]) == (0, batch_rows - 1)
+    assert batch_samples % 2 or not any(len(rows) % 2 for rows in parts)
+    if least * len(costs_s) <= batch_samples:
+        assert (parts[0][0], parts[-1][-1]) == (0, batch_samples - 1)
         assert all(one[-1] + 1 == following[0] for one, following in pairwise(parts))

@@ -9,7 +9,7 @@ import pytest
 
 from atoll.core.job import Data, Job, RunRules, assign
 from atoll.core.messages import Standing
-from atoll.core.placeholders import Marks
+from atoll.core.placeholders import Placeholders
 from atoll.core.plans import Plan, Remarks
 from core.workload.test_length import Run
 
@@ -51,16 +51,18 @@ def test_site_that_has_had_a_head_start_is_stopped_too() -> None:
         (SINGLE_ROWS, {}, {"allow_duplicate_work": True}),
         (SINGLE_ROWS, {"divide_batch": False}, {}),
         (SINGLE_ROWS, {"has_length": True}, {"budget_steps": 100}),
-        (SINGLE_ROWS, {"marks": Marks(is_shortened=True)}, {}),
+        (SINGLE_ROWS, {"placeholders": Placeholders(is_shortened=True)}, {}),
     ],
 )
 def test_these_go_on(other: Job, rules: dict[str, Any], run: dict[str, Any]) -> None:
     assert not refusals(SINGLE_ROWS, other, RunRules(2, **rules), **run)
 
 
-@pytest.mark.parametrize("marks", [Marks(), Marks(2, 1), Marks(is_shortened=True)])
-def test_loop_over_a_stream_needs_data_of_its_own_whatever_its_marks(marks: Marks) -> None:
-    job, rules = with_data(NO_LOADER, order="begun_stream"), RunRules(2, marks=marks)
+@pytest.mark.parametrize(
+    "marks", [Placeholders(), Placeholders(2, 1), Placeholders(is_shortened=True)]
+)
+def test_loop_over_a_stream_needs_data_of_its_own_whatever_its_marks(marks: Placeholders) -> None:
+    job, rules = with_data(NO_LOADER, order="begun_stream"), RunRules(2, placeholders=marks)
     one, other = refusals(job, job, rules)
     assert one == other and "can't divide a stream" in one
     assert not refusals(job, job, rules, data="own")

@@ -342,7 +342,7 @@ def test_forked_workers_have_no_sockets_of_the_learner(
 
 def test_remaining_learner_takes_over_the_leases_of_the_other(tmp_path: Path) -> None:
     def blocks(learner: Learner) -> set[int]:
-        return {lease.first_row for lease in learner._runtime._channel.progress.leases}
+        return {lease.first_sample for lease in learner._runtime._channel.progress.leases}
 
     world = World(tmp_path, tls=False)
     run = {"run": "reef", "budget_tokens": 10**9, "max_away_s": 2.0}

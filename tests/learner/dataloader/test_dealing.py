@@ -91,13 +91,13 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
     book, dice = LeaseBook(len(ROWS), size), random.Random(0)
     jobs = [job_of(loaders[0], replicas=len(loaders)) for loaders in sites]
     spans = [book.span_for(Plan.of(job)) for job in jobs]
-    while book.turn < 2 or book.returned:
+    while book.epoch < 2 or book.returned:
         (site,) = dice.choices(range(len(sites)), speeds)
         lease = book.grant(site, spans[site], spans[site] == min(spans))
         book.saved(lease.number, site, lease.blocks)
     read = Counter[int]()
     for site, loaders in enumerate(sites):
-        leases = [lease for lease in book.to_read(site) if lease.first_row < 2 * len(ROWS)]
+        leases = [lease for lease in book.to_read(site) if lease.first_sample < 2 * len(ROWS)]
         leases.append(Granted(book.next_number, 2 * len(ROWS), size))  # where we stop
         for loader in loaders:
             torch.manual_seed(site)
@@ -105,7 +105,7 @@ def two_passes(*sites: list[DataLoader[Any]], speeds: tuple[int, ...], size: int
             dealer = process.dealer(jobs[site])
             dealer.share(loader)
             for batch in epochs_of(loader):
-                if dealer.turn == 2:
+                if dealer.epoch == 2:
                     break
                 read.update(batch)
     return read

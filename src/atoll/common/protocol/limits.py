@@ -55,11 +55,11 @@ def _are_metrics(value: dict[str, float]) -> bool:
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step version ahead tokens lease "
-    "step epoch first_row merged merged_number budget fragment tau base heard versions "
+    "step epoch first_sample merged merged_number budget fragment tau base heard versions "
     "up_bytes_s down_bytes_s backlog sync_interval lease_items step_size steps_ahead origins "
     "done_step batch_size num_batches num_rows replicas steps_done least_rows seat "
-    "settled skipped tokens_before rows first_rows sample stream_row added_at num_sites "
-    "rounds steps_before signs_of_life position drawn period"
+    "settled skipped tokens_before num_samples first_step_samples sample stream_position "
+    "added_at num_sites rounds steps_before signs_of_life position drawn period"
 )
 """The names of the fields that hold a non-negative integer."""
 _LIMITS: dict[str, Limit] = {
@@ -67,7 +67,8 @@ _LIMITS: dict[str, Limit] = {
     "merged_in": _between(-1, LARGEST),
     **dict.fromkeys(("step_s", "step_age_s", "fetch_s", "whole_steps"), _between(0, 1e18)),
     **dict.fromkeys(
-        ("epochs", "learning_rate", "clipping", "rate_ceiling", "rate_limit"), _between(0, 1e18)
+        ("epochs", "learning_rate", "clipping", "rate_ceiling", "learning_rate_limit"),
+        _between(0, 1e18),
     ),
     **dict.fromkeys(("sentence", "why", "leaving", "warning"), _text(LONGEST_TEXT)),
     **dict.fromkeys(("process", "layout", "digest", "initial_digest", "busy"), _text(200)),

@@ -170,7 +170,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "shares_left_s": shares.left_s(state.workload, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
         "repeated_items": book.repeats,
-        "data_pass": book.turn,
+        "data_pass": book.epoch,
     }
 
 

@@ -47,7 +47,7 @@ def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
     site, received = state.sites.get(member.name), member.said.received
     if site is None:  # a guest could lie to get a trusted site stopped
         return None
-    site.process_rows = received.rows
+    site.process_rows = received.num_samples
     site.process_tokens = member.said.tokens_before + member.tokens
     samples = state.life_of(member).samples
     if not received.checksum or received.sample in samples or len(samples) >= MOST_SAMPLES:

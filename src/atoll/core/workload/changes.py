@@ -19,12 +19,12 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from atoll.core.job import LEAST_ROWS, MARKED, WHOLE, BatchRule
+from atoll.core.job import MIN_SLICE_SAMPLES, PLACEHOLDER_RULES, WHOLE, BatchRule
 from atoll.core.messages import RunProgress
 from atoll.core.plans import Plan
 from atoll.core.quality import is_short, outlook
 from atoll.core.received import NOTHING, Received
-from atoll.core.scaling import scaled_beta2, scaled_rate
+from atoll.core.scaling import scaled_beta2, scaled_learning_rate
 from atoll.core.wording import enumerated
 
 HEADING = "what Atoll changes in this training"
@@ -93,9 +93,9 @@ class SiteChanges:
         if self.run.part != WHOLE:
             size = job.data.batch_size
             rows = len(self.run.part.of(range(size), job.least_rows))
-            cost = f". {SMALL_SLICES}" if job.least_rows > LEAST_ROWS else ""
+            cost = f". {SMALL_SLICES}" if job.least_rows > MIN_SLICE_SAMPLES else ""
             return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF}){cost}"
-        if assignment.batch in MARKED:
+        if assignment.batch in PLACEHOLDER_RULES:
             marked = f"a mark in the command has divided it by {assignment.division}"
             return marked if assignment.division > 1 else "as in the command"
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
@@ -137,7 +137,7 @@ class SiteChanges:
         if factor == power == 1:
             return "as in the config"
         text = f"{factor:g} times the config's"
-        peak = scaled_rate(own, factor, plan.remarks.rate_ceiling or math.inf)
+        peak = scaled_learning_rate(own, factor, plan.remarks.rate_ceiling or math.inf)
         if peak == own < own * factor:
             text += f" while the schedule is low. Its peak of {own:.3g} is too high to raise"
         elif own:
@@ -149,9 +149,9 @@ class SiteChanges:
 
     def _model(self) -> str:
         """The only line that is observed."""
-        if not self.received.first_rows:
+        if not self.received.first_step_samples:
             return "what it receives is unknown, so Atoll can't check the sites' batches"
-        rows = self.received.first_rows
+        rows = self.received.first_step_samples
         later = ", before slices began" if self.run.part != WHOLE else ""
         return f"it received {rows:,} row{'s' * (rows > 1)} in the first step{later}"
 

@@ -38,8 +38,8 @@ Heard = Callable[[], RunProgress]
 class Order(Protocol):
     """A sampler's batches, by pass and number."""
 
-    def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
-        """The batches of pass `turn` from `first` up to `stop`, or as many as it has."""
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
+        """The batches of pass `epoch` from `first` up to `stop`, or as many as it has."""
 
 
 class Leases(Protocol):
@@ -49,35 +49,35 @@ class Leases(Protocol):
     def num_samples(self) -> int:
         """The size of the dataset."""
 
-    def take_lease(self, batch_rows: int) -> range:
+    def take_lease(self, batch_samples: int) -> range:
         """The places of the next lease; empty if there is none."""
 
 
 @dataclass
-class Hand:
+class LoaderState:
     """What a site draws from one loader."""
 
     common: Order
     own: Order
     num_batches: int
     """In one pass; 0 if the sampler has no length."""
-    batch_rows: float
+    batch_samples: float
     start: int
     """The batch at which its own passes begin, so that sites also differ without a shuffle."""
     leases: Leases | None = None
     is_sliced: bool = False
-    turn: int = 0
+    epoch: int = 0
     """The pass of the latest lease."""
 
     def __post_init__(self) -> None:
-        self._own_turns = count()
+        self._own_epochs = count()
         self._leased = self._read_leases()
         """Goes on from one epoch to the next."""
 
-    def own_pass(self, first: int = 0) -> Iterator[Any]:
+    def own_epoch(self, first: int = 0) -> Iterator[Any]:
         """The next pass in this site's own order, without its `first` batches."""
-        turn, start = next(self._own_turns), self.start
-        whole = chain(self.own.between(turn, start, math.inf), self.own.between(turn, 0, start))
+        epoch, start = next(self._own_epochs), self.start
+        whole = chain(self.own.between(epoch, start, math.inf), self.own.between(epoch, 0, start))
         return islice(whole, first, None)
 
     def leased_epoch(self, first: int, epochs: Epochs) -> Iterator[Any]:
@@ -94,13 +94,13 @@ class Hand:
         assert self.leases is not None
         own: Iterator[Any] = iter(())
         while True:
-            places = self.leases.take_lease(math.ceil(self.batch_rows))
+            places = self.leases.take_lease(math.ceil(self.batch_samples))
             if places:
-                self.turn, first = divmod(places.start, self.leases.num_samples)
-                ends = (math.ceil(row / self.batch_rows) for row in (first, first + len(places)))
-                yield from self.common.between(self.turn, *ends)
+                self.epoch, first = divmod(places.start, self.leases.num_samples)
+                ends = (math.ceil(row / self.batch_samples) for row in (first, first + len(places)))
+                yield from self.common.between(self.epoch, *ends)
                 continue
-            batches = list(islice(own, 1)) or list(islice(own := self.own_pass(), 1))
+            batches = list(islice(own, 1)) or list(islice(own := self.own_epoch(), 1))
             if not batches:
                 return
             yield from batches
@@ -133,7 +133,7 @@ class Slicer:
         self._num_skipped = 0
         """How far that is ahead of the loop's own count."""
         self._stretch = Stretch(0, self._batch_size, WHOLE)
-        self._turns = count()
+        self._epochs = count()
         self._drawn = deque[_Drawn]()
         """The batch that the loop trains on, and those that are prefetched."""
         self._num_steps = 0
@@ -141,14 +141,14 @@ class Slicer:
         self.progress: Sliced | None = None
         """As of the last step."""
 
-    def epoch(self, hand: Hand, first: int) -> Iterator[Any]:
+    def epoch(self, hand: LoaderState, first: int) -> Iterator[Any]:
         """The rest of an epoch, of which `first` batches have been drawn."""
-        turn, own = next(self._turns), None
+        epoch, own = next(self._epochs), None
         for number in count(first):
             if self._heard().stretches:
-                batches = self._next_slice(hand, turn, number)
+                batches = self._next_slice(hand, epoch, number)
             else:
-                own = own or hand.own_pass(number)
+                own = own or hand.own_epoch(number)
                 batches = list(islice(own, 1))
                 self._drawn.clear()
             if not batches:
@@ -167,7 +167,7 @@ class Slicer:
         whole_steps = before.whole_steps + trained.size
         self.progress = Sliced(trained.seat, trained.position, drawn, whole_steps)
 
-    def _next_slice(self, hand: Hand, turn: int, number: int) -> list[Any]:
+    def _next_slice(self, hand: LoaderState, epoch: int, number: int) -> list[Any]:
         """This site's batch `number` of an epoch; empty at the epoch's end."""
         run, length = self._heard(), hand.num_batches
         if run.seat != self._seat:
@@ -176,8 +176,8 @@ class Slicer:
             self._skip_to_slice(run.stretches)
             index = number + self._num_skipped
             if self._num_skipped and length:
-                turn, index = divmod(self._next, length)
-            batches = list(hand.common.between(turn, index, index + 1))
+                epoch, index = divmod(self._next, length)
+            batches = list(hand.common.between(epoch, index, index + 1))
             if not batches and not (self._num_skipped and length and index):
                 self._num_skipped *= bool(length)  # without a length, only one pass can be skipped
                 return []
@@ -196,9 +196,9 @@ class Slicer:
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
         """If the seat has no further slice, the last one stays, and the run stops the loop."""
-        ends = [*(stretch.first_row for stretch in stretches[1:]), math.inf]
+        ends = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
         for stretch, end in zip(stretches, ends, strict=True):
-            first = max(self._next, ceil_div(stretch.first_row, self._batch_size))
+            first = max(self._next, ceil_div(stretch.first_sample, self._batch_size))
             if stretch.part.size and first * self._batch_size < end:
                 self._num_skipped += first - self._next
                 self._next, self._stretch = first, stretch

@@ -125,12 +125,12 @@ def _set_by_plan(
     )
     fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
-        rows = [member.said.received.stream_row for member in state.view.trusted()]
+        rows = [member.said.received.stream_position for member in state.view.trusted()]
         fields["furthest_row"] = str(max([0, *rows, *state.seats.rows.values()]))
     if plan is None or plan.assignment.reading != "leased":
         return fields
     job, assignment = plan.job, plan.assignment
-    step_size = math.ceil(job.data.rows_in_batch(job.replicas) * assignment.accumulation)
+    step_size = math.ceil(job.data.samples_in_batch(job.replicas) * assignment.accumulation)
     if plan.dataset.is_verified or run.data_rule != "own":
         fields["lease_items"] = str(lease_size(job.data.num_rows, step_size, settings.M))
         book = state.leases

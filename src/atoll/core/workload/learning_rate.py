@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import math
 
-from atoll.core.job import MARKED
+from atoll.core.job import PLACEHOLDER_RULES
 from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.scaling import FINE_TUNE, NEW_MODEL, Scaling
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -81,7 +81,9 @@ def of_member(
         factor = round(factor / (division if is_sgd else math.sqrt(division)), 2)
     power = round(max(1.0, num_sites / division), 1)
     beta2_power = round(1 / division, 3) if state.trains_new_model else 1.0
-    return Scaling(factor, power, loops.rate_limit(state, settings, run, member), beta2_power)
+    return Scaling(
+        factor, power, loops.learning_rate_limit(state, settings, run, member), beta2_power
+    )
 
 
 def _division(state: WorkloadState, run: RunSettings, member: MemberView) -> float:
@@ -108,7 +110,8 @@ def _is_scaled(state: WorkloadState, run: RunSettings) -> bool:
     if not state.first_training or state.trains_new_model:
         return False
     if loops.kind_of(state, run) in ("own", "duplicate") and not any(
-        state.plan_of(member).assignment.batch in MARKED for member in state.view.trusted()
+        state.plan_of(member).assignment.batch in PLACEHOLDER_RULES
+        for member in state.view.trusted()
     ):
         return False
     # A site that has loaded other weights has been given the run's.

@@ -19,14 +19,14 @@ class LeaseReader:
     """The lease that it has begun last. `num_drawn` of its rows are drawn."""
     num_drawn: int = 0
 
-    def draw(self, leases: Sequence[Granted], num_rows: int) -> list[int]:
+    def draw(self, leases: Sequence[Granted], num_samples: int) -> list[int]:
         """The places of the next rows in the run's order. A former life's lease isn't finished."""
         places: list[int] = []
         for granted in leases:
-            if granted.lease > self.lease and len(places) < num_rows:
+            if granted.lease > self.lease and len(places) < num_samples:
                 self.lease, self.num_drawn = granted.lease, 0
             if granted.lease == self.lease:
-                more = granted.places[self.num_drawn :][: num_rows - len(places)]
+                more = granted.places[self.num_drawn :][: num_samples - len(places)]
                 places += more
                 self.num_drawn += len(more)
         return places
@@ -35,6 +35,6 @@ class LeaseReader:
         """The places of the whole next lease."""
         for granted in leases:
             if granted.lease > self.lease:
-                self.lease, self.num_drawn = granted.lease, granted.num_rows
+                self.lease, self.num_drawn = granted.lease, granted.num_samples
                 return granted.places
         return range(0)

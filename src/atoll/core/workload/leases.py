@@ -100,26 +100,26 @@ class LeaseBook:
         return plan.dataset.id == self.data and plan.job.data.num_rows == self.items
 
     @property
-    def blocks_per_pass(self) -> int:
+    def blocks_per_epoch(self) -> int:
         """The last one may be short."""
         return ceil_div(self.items, self.size)
 
     @property
-    def turn(self) -> int:
+    def epoch(self) -> int:
         """The current pass over the data set."""
-        return self.num_dealt // self.blocks_per_pass if self.items else 0
+        return self.num_dealt // self.blocks_per_epoch if self.items else 0
 
     def places_of(self, blocks: range) -> range:
         """Where the rows of some blocks of one pass are in the endless order."""
-        turn, first = divmod(blocks.start, self.blocks_per_pass)
-        one_pass = range(turn * self.items, (turn + 1) * self.items)
+        epoch, first = divmod(blocks.start, self.blocks_per_epoch)
+        one_pass = range(epoch * self.items, (epoch + 1) * self.items)
         return one_pass[first * self.size : (first + len(blocks)) * self.size]
 
     def span_for(self, plan: Plan | None) -> int:
         """How many blocks a site gets at once."""
         if plan is None or plan.assignment.reading != "leased":
             return 1
-        rows = plan.job.data.rows_in_batch(plan.job.replicas)
+        rows = plan.job.data.samples_in_batch(plan.job.replicas)
         if rows == int(rows) and math.lcm(int(rows), self.size) <= MOST_BATCHES * rows:
             return math.lcm(int(rows), self.size) // self.size
         return math.ceil(FEWEST_STEPS * rows / self.size)
@@ -151,9 +151,9 @@ class LeaseBook:
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
 
     def _group_of(self, block: int, span: int) -> range:
-        in_pass = block % self.blocks_per_pass
+        in_pass = block % self.blocks_per_epoch
         first = block - in_pass % span
-        return range(first, min(first + span, block - in_pass + self.blocks_per_pass))
+        return range(first, min(first + span, block - in_pass + self.blocks_per_epoch))
 
     def saved(self, number: int, life: int, blocks: range) -> None:
         """A grant is on disk. After a restart, this is the first that the book hears of it."""

@@ -34,11 +34,11 @@ from atoll.core import problems
 from atoll.core.effects import Credit
 from atoll.core.events import NEVER
 from atoll.core.ids import PseudoGradient
-from atoll.core.job import MARKED, Stretch
+from atoll.core.job import PLACEHOLDER_RULES, Stretch
 from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
-from atoll.core.scaling import NO_LIMIT, RATE
+from atoll.core.scaling import LEARNING_RATE_METRIC, NO_LIMIT
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.workload import slices
@@ -69,7 +69,7 @@ def kind_of(state: WorkloadState, run: RunSettings) -> Kind | None:
     is_one_kind = is_same or run.distribution == "iid"
     if is_one_kind and rules <= {"sliced"}:
         return "sliced"
-    if is_one_kind and not rules.isdisjoint(MARKED):
+    if is_one_kind and not rules.isdisjoint(PLACEHOLDER_RULES):
         return "marked"
     return "duplicate" if is_same else "own"
 
@@ -471,20 +471,20 @@ def stretches_for(
     )
 
 
-def rate_limit(
+def learning_rate_limit(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> float:
     """The highest learning rate that a site's schedule may have."""
     if not _is_late(state, run, member):
         return NO_LIMIT
     if leaders := _whole(state):
-        rates = [leader.said.metrics.get(RATE, NO_LIMIT) for leader in leaders]
+        rates = [leader.said.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for leader in leaders]
         return min(NO_LIMIT, max([0.0, *rates]))
     # It will be stopped before its own schedule has decayed, so decay it with the work left.
     number = state.sites[member.name].seat
     whole = due_of(state, settings, run, number) * state.life_of(member).part.size
     share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
-    rate = member.said.metrics.get(RATE)
+    rate = member.said.metrics.get(LEARNING_RATE_METRIC)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 
 
@@ -526,7 +526,7 @@ def why_not_beside(
 def _why_duplicate(plan: Plan) -> Reason | None:
     """Why this loop would repeat the work of another with the same data."""
     batch = plan.assignment.batch
-    if plan.job.data.order == "begun_stream" and batch in (*UNDIVIDED, *MARKED):
+    if plan.job.data.order == "begun_stream" and batch in (*UNDIVIDED, *PLACEHOLDER_RULES):
         return Reason.of("same_stream", problems.SameStream())
     if batch not in UNDIVIDED:
         return None

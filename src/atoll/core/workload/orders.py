@@ -35,7 +35,7 @@ def progress_for(
         stretches=stretches,
         position=slices.position_of(state, seat) if stretches else 0,
         seat=seat,
-        stream_row=member.said.received.stream_row or state.seats.rows.get(seat, 0),
+        stream_position=member.said.received.stream_position or state.seats.rows.get(seat, 0),
         added_at=tuple(state.seats.added_at),
         lease_items=min(book.items, lease_items) if state.has_leases_for(member) else 0,
         leases=book.to_read(member.incarnation),
@@ -81,7 +81,7 @@ def record_stream_position(
     state: WorkloadState, settings: ProtocolSettings, member: MemberView, out: Recorder
 ) -> None:
     """Write down how far a site has read in its stream: every H steps, and when it stops."""
-    site, row = state.sites.get(member.name), member.said.received.stream_row
+    site, row = state.sites.get(member.name), member.said.received.stream_position
     if site is None or row in (0, state.seats.rows.get(site.seat)):
         return
     life = state.life_of(member)

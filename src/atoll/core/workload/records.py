@@ -31,7 +31,7 @@ from atoll.core.workload.iid import RecentLosses, Signs
 from atoll.core.workload.leases import LeaseBook, blocks_in
 from atoll.core.workload.length import EDITS
 from atoll.core.workload.seats import LoopEnd, Seat
-from atoll.core.workload.state import Life, Loops, Missing, SlicePlan, TrustedSite, WorkloadState
+from atoll.core.workload.state import Life, Loops, Missing, Slicing, TrustedSite, WorkloadState
 
 
 def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: Fields) -> None:
@@ -168,8 +168,8 @@ def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
         data, size = plan.job.data, int(fields["lease_items"])
         number = state.leases.next_number
         state.leases = LeaseBook(data.num_rows, size, plan.dataset.id, next_number=number)
-        turn, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
-        state.leases.num_dealt = turn * state.leases.blocks_per_pass + row // size
+        epoch, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
+        state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + row // size
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
@@ -243,11 +243,11 @@ def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
 
 def _divide(state: WorkloadState, fields: Fields) -> None:
     new = [
-        SlicePlan(first_row, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
-        for first_row, period, slices in json.loads(fields["divisions"])
+        Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
+        for first_sample, period, slices in json.loads(fields["divisions"])
     ]
     loops = state.loops
-    kept = [division for division in loops.divisions if division.first_row < new[0].first_row]
+    kept = [division for division in loops.divisions if division.first_sample < new[0].first_sample]
     loops.divisions = [*kept, *new]
     for number, seat in state.seats.taken.items():
         seat.is_whole &= number in new[0].slices  # its loop will skip batches

@@ -2,7 +2,7 @@
 
 The slices of a batch add up to the batch. They are fixed by the batch's *position* in the order
 that all sites draw, and never by the time. So it doesn't matter that one loop is ahead of another.
-An example with batches of 32 samples, and the batches from which each `SlicePlan` applies:
+An example with batches of 32 samples, and the batches from which each `Slicing` applies:
 
     from batch   seat 0   seat 1
     0            16       16       seat 1's slices are kept for it, however late its site comes
@@ -30,7 +30,7 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import AWAY
-from atoll.core.workload.state import SlicePlan, WorkloadState
+from atoll.core.workload.state import Slicing, WorkloadState
 
 FEWEST_STEPS = 3
 """Slices follow the mean time of at least so many steps at each site."""
@@ -60,27 +60,27 @@ def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
     """A seat's slices, from its position on."""
     divisions = state.loops.divisions[_index_at(state, position_of(state, number)) :]
     return [
-        Stretch(each.first_row, each.period, each.slices.get(number, NO_SLICE))
+        Stretch(each.first_sample, each.period, each.slices.get(number, NO_SLICE))
         for each in divisions
     ]
 
 
-def next_division(state: WorkloadState, number: int) -> SlicePlan | None:
+def next_division(state: WorkloadState, number: int) -> Slicing | None:
     """The division that has a seat's next slice, if it has one."""
     ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
     return next((division for division in ahead if number in division.slices), None)
 
 
 def _index_at(state: WorkloadState, position: int) -> int:
-    return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_row) - 1)
+    return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_sample) - 1)
 
 
 def work_left(state: WorkloadState, number: int, end: float) -> float:
     """What a seat's slices before position `end` add up to."""
     position, stretches = position_of(state, number), stretches_of(state, number)
-    stops = [*(stretch.first_row for stretch in stretches[1:]), NEVER]
+    stops = [*(stretch.first_sample for stretch in stretches[1:]), NEVER]
     return math.fsum(
-        max(0, min(stop, end) - max(stretch.first_row, position)) * stretch.part.size
+        max(0, min(stop, end) - max(stretch.first_sample, position)) * stretch.part.size
         for stretch, stop in zip(stretches, stops, strict=False)
         if stretch.part.size
     )
@@ -91,7 +91,7 @@ def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
     return any(
         number not in division.slices or division.period > plan.job.global_batch_size
         for division in state.loops.divisions
-        if division.first_row < end
+        if division.first_sample < end
     )
 
 
@@ -129,35 +129,37 @@ def divide(
     costs_s = timed if is_timed else dict.fromkeys(seats, 1.0)
     period = min(plan.job.global_batch_size for plan in plans)
     grid = math.lcm(*(plan.job.global_batch_size for plan in plans))
-    first_row = ceil_div(_first_undealt(state, settings, members), grid) * grid
+    first_sample = ceil_div(_first_undealt(state, settings, members), grid) * grid
     slices = _slices_of(seats, costs_s, plans)
     last = divisions[-1].slices if divisions else {}
     if sorted(last) == seats:
         is_current = all(
             state.life_of(member).part == last[number] for number, member in crew.items()
         )
-        if not (is_timed and is_current and first_row < end):
+        if not (is_timed and is_current and first_sample < end):
             return
         num_steps = min(member.step - state.life_of(member).timed_step for member in members)
         gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
         if _longest_s(last, costs_s, {}) < gain * _longest_s(slices, costs_s, {}):
             return
-        behind = {seat: work_left(state, seat, first_row) / (end - first_row) for seat in seats}
+        behind = {
+            seat: work_left(state, seat, first_sample) / (end - first_sample) for seat in seats
+        }
         slices = _slices_of(seats, costs_s, plans, behind)
         if _longest_s(last, costs_s, behind) < CLEAR_GAIN * _longest_s(slices, costs_s, behind):
             return
-    new = [(first_row, period, slices)]
+    new = [(first_sample, period, slices)]
     # A seat that comes back first trains what it owes. The others keep their slices meanwhile, so
     # that all loops end together.
     staying = [number for number in seats if number in last]
-    owed = [work_left(state, number, first_row) for number in crew if number not in last]
+    owed = [work_left(state, number, first_sample) for number in crew if number not in last]
     if any(owed) and any(number in crew for number in staying):
-        later_row = first_row + math.ceil(max(owed) * len(staying) / grid) * grid
+        later_row = first_sample + math.ceil(max(owed) * len(staying) / grid) * grid
         new = [
-            (first_row, period, _slices_of(staying, costs_s, plans)),
+            (first_sample, period, _slices_of(staying, costs_s, plans)),
             (later_row, period, slices),
         ]
-    reason = Reason("slices", f"new slices from position {first_row}")
+    reason = Reason("slices", f"new slices from position {first_sample}")
     out.record("slices", {"divisions": json.dumps(new)}, reason, wait=False)
     out.notify(state.view.roster.members)
 

@@ -109,10 +109,10 @@ class Missing:
 
 
 @dataclass(frozen=True, slots=True)
-class SlicePlan:
+class Slicing:
     """The seats' slices, from one position in the run's order until the next division."""
 
-    first_row: int
+    first_sample: int
     period: int
     slices: dict[int, BatchSlice] = field(hash=False)
 
@@ -123,7 +123,7 @@ class Loops:
 
     began_s: float = -NEVER
     """When the last site that was on time joined."""
-    divisions: list[SlicePlan] = field(default_factory=list)
+    divisions: list[Slicing] = field(default_factory=list)
     have_overlapped: bool = False
     """Whether the batch has ever been too small to give each site a slice of its own."""
     have_begun_again: bool = False

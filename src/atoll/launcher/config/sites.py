@@ -18,7 +18,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from atoll.core.placeholders import marks_in
+from atoll.core.placeholders import placeholders_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
 from atoll.simulator import prediction
@@ -181,7 +181,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
         site = _site_table(table, prediction.PredictedSite, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
-        marks_in(site.command)  # raises for an invalid placeholder
+        placeholders_in(site.command)  # raises for an invalid placeholder
         for own_name in names_of(site.name, site.count):
             command = site.command.replace("{site}", own_name)
             sites.append(replace(site, name=own_name, command=command, count=1))

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from torch import Size
 
 from atoll.core.job import Job
-from atoll.core.placeholders import Marks
+from atoll.core.placeholders import Placeholders
 from atoll.core.workload.changes import TURN_OFF
 
 UNSLICED_STEPS = 8
@@ -34,8 +34,8 @@ class DivisionCheck:
     each step.
     """
 
-    def __init__(self, job: Job, marks: Marks) -> None:
-        self._job, self._marks = job, marks
+    def __init__(self, job: Job, placeholders: Placeholders) -> None:
+        self._job, self._placeholders = job, placeholders
         self._first_size: tuple[int, int] | None = None
         self._num_unsliced = 0
 
@@ -64,5 +64,5 @@ class DivisionCheck:
         stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
         numbers = {*batch_sizes, len(batch_sizes), sum(batch_sizes), *stated}
         numbers |= {number * job.replicas for number in numbers}
-        if self._marks.division > 1 and self._marks.batch not in numbers:
-            log.warning(WRONG_PLACEHOLDER, self._marks.batch)
+        if self._placeholders.division > 1 and self._placeholders.batch not in numbers:
+            log.warning(WRONG_PLACEHOLDER, self._placeholders.batch)

@@ -72,7 +72,8 @@ class Inputs:
         num_samples = self._replicas * sum(shape[0] for shape in shapes)
         before = self.received
         received = before._replace(
-            rows=before.rows + num_samples, first_rows=before.first_rows or num_samples
+            num_samples=before.num_samples + num_samples,
+            first_step_samples=before.first_step_samples or num_samples,
         )
         self._copy_finished_windows(salt)
         for checksums in self._scalars.take():

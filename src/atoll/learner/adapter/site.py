@@ -29,7 +29,13 @@ from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.limits import LONGEST_REMARK
 from atoll.core.job import WHOLE, Assignment, Job, assign
 from atoll.core.outcomes import Refused
-from atoll.core.placeholders import UNMARKED, Marks, division_of, for_loop, for_trainer
+from atoll.core.placeholders import (
+    NO_PLACEHOLDERS,
+    Placeholders,
+    division_of,
+    for_loop,
+    for_trainer,
+)
 from atoll.core.plans import Plan, Remarks
 from atoll.learner.adapter import own_files
 from atoll.learner.adapter.division_check import DivisionCheck
@@ -93,7 +99,7 @@ class Site:
         self._library = library
         self._terms: RunTerms | None = None
         """The run's settings; None until `assign` is called."""
-        self._guesses, self._marks = "", UNMARKED
+        self._guesses, self._placeholders = "", NO_PLACEHOLDERS
         self._pause: ExitStack | None = None
         self._finds_loader = False
         """Whether the dealer finds the training loader by itself."""
@@ -129,10 +135,10 @@ class Site:
             replicas=job.replicas or count_processes() // num_peers,
             clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
         )
-        self._marks = Marks.from_text(os.environ.get(site.MARKS, ""))
-        if self._marks.is_shortened and not job.ends_itself:
+        self._placeholders = Placeholders.from_text(os.environ.get(site.MARKS, ""))
+        if self._placeholders.is_shortened and not job.ends_itself:
             site.refuse(LENGTH_TWICE)
-        self.assignment = assign(self.job, replace(terms.rules, marks=self._marks))
+        self.assignment = assign(self.job, replace(terms.rules, placeholders=self._placeholders))
         return self.assignment
 
     @short_traceback
@@ -171,7 +177,7 @@ class Site:
         self.learner.hooks.append(self._dealer)
         self._seats: list[StreamSeat] = []
         self._pause, self._is_over = None, False
-        self._division = DivisionCheck(self._plan.job, self._marks)
+        self._division = DivisionCheck(self._plan.job, self._placeholders)
         self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
         return self.learner
 
@@ -255,13 +261,13 @@ class Site:
         """Record what the model received in this step, for the next report to the syncer."""
         seat = self._seats[-1] if self._seats else None
         # Sites in different epochs may well have the same batches, so salt the checksums.
-        shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.turn))
+        shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.epoch))
         # With `share`, slices begin at once, so there is no whole step to compare with.
         is_sliced = self._finds_loader and self._runtime.heard.part != WHOLE
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
         self._runtime.received = self._inputs.received._replace(
-            stream_row=seat.position if seat else 0, sliced=self._dealer.slicer.progress
+            stream_position=seat.position if seat else 0, sliced=self._dealer.slicer.progress
         )
 
     def _counted_tokens(self) -> int:

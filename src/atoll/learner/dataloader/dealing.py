@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 
 from atoll.core.job import Assignment, Job
 from atoll.core.messages import RunProgress
-from atoll.core.workload.dealing import Epochs, Hand, Slicer
+from atoll.core.workload.dealing import Epochs, LoaderState, Slicer
 from atoll.learner.data import reserve_for
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.epochs import SeededEpochs
@@ -58,7 +58,7 @@ class Dealer:
 
     def __init__(self, learner: LearnerRuntime, job: Job, assignment: Assignment) -> None:
         self._learner, self._job, self._assignment = learner, job, assignment
-        self._hands = WeakKeyDictionary[DataLoader[Any], Hand]()
+        self._hands = WeakKeyDictionary[DataLoader[Any], LoaderState]()
         """The state of each loader whose batches the dealer provides."""
         self._main: DataLoader[Any] | None = None
         """The loader that the job describes. Other loaders are only shuffled with this site's
@@ -90,10 +90,10 @@ class Dealer:
         return bool(self._models)
 
     @property
-    def turn(self) -> int:
+    def epoch(self) -> int:
         """The epoch that the main loader's latest lease belongs to."""
         hand = None if self._main is None else self._hands.get(self._main)
-        return hand.turn if hand else 0
+        return hand.epoch if hand else 0
 
     def share(self, loader: DataLoader[Any]) -> None:
         """Make this the main training loader, and provide its batches from now on."""
@@ -168,12 +168,12 @@ class Dealer:
         hand = self._hands[watched.loader]
         if hand.leases is not None:
             return hand.leased_epoch(first, self.epochs)
-        return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_pass(first)
+        return self.slicer.epoch(hand, first) if hand.is_sliced else hand.own_epoch(first)
 
     def _adopt(self, loader: DataLoader[Any]) -> None:
         """Begin to provide a loader's batches, and request leases for them if the run has any."""
         learner, job, length = self._learner, self._job, length_of(loader)
-        batch_samples = replace(job.data, num_batches=length).rows_in_batch(job.replicas)
+        batch_samples = replace(job.data, num_batches=length).samples_in_batch(job.replicas)
         self._num_adopted[length] += 1
         reading = self._assignment.reading if loader is self._main else "own"
         leases = None
@@ -183,11 +183,11 @@ class Dealer:
             leases = learner.shared_samples(job.data.num_rows, reserve)
         sampler, rank = original_sampler(loader), self._seed_index or 0
         seat = 0 if learner.terms.has_own_data else learner.heard.seat
-        self._hands[loader] = Hand(
+        self._hands[loader] = LoaderState(
             common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
             own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),
             num_batches=length_of(sampler),
-            batch_rows=batch_samples,
+            batch_samples=batch_samples,
             start=seat * length // learner.terms.protocol.M % max(1, length),
             leases=leases if leases is not None and leases.num_ahead else None,
             is_sliced=reading == "sliced",

@@ -81,7 +81,9 @@ class StreamSeat:
         """Take note of seats that the run has added. Call this after each step."""
         self.shared[_HAS_STEPPED] = 1
         for position in run.added_at[self._num_added :]:
-            self.shared[_ADDED_AT + self._num_added] = max(position, run.stream_row + self._margin)
+            self.shared[_ADDED_AT + self._num_added] = max(
+                position, run.stream_position + self._margin
+            )
             self._num_added += 1
 
     def samples_of(self, stream: Iterable[Any]) -> Iterator[Any]:
@@ -132,7 +134,7 @@ def seat_of(
     num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division
     num_ahead += MARGIN_STEPS * assignment.accumulation
     margin = num_ahead * batch_samples * (num_seats + len(run.added_at))
-    return StreamSeat(run, num_seats, run.stream_row or num_read * batch_samples, margin)
+    return StreamSeat(run, num_seats, run.stream_position or num_read * batch_samples, margin)
 
 
 class SeatOrderedStream(IterableDataset[Any]):

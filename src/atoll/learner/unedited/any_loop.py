@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from atoll.common.protocol import site
-from atoll.core.scaling import RATE
+from atoll.core.scaling import LEARNING_RATE_METRIC
 from atoll.core.workload.changes import TURN_OFF
 from atoll.learner.adapter import own_files
 from atoll.learner.adapter.forwards import after_each_step
@@ -185,7 +185,7 @@ class AnyLoop:
         guessed_site.follow(models, guessed.loader)
 
         def report_step() -> None:
-            learner.show(**{RATE: max(map(rate_of, optimizers))})
+            learner.show(**{LEARNING_RATE_METRIC: max(map(rate_of, optimizers))})
             if not guessed_site.step(applied=not self._num_skipped):
                 last_lines.run_has_ended()
             self._num_skipped = 0

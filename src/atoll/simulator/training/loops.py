@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from atoll.core.job import LEAST_ROWS, Data, Job, RunRules, assign
+from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job, RunRules, assign
 from atoll.core.placeholders import divided, division_of
 from atoll.core.plans import Plan
 from atoll.core.received import Received
-from atoll.core.workload.dealing import Hand, Heard, Slicer
+from atoll.core.workload.dealing import Heard, LoaderState, Slicer
 from atoll.simulator.training.site import SimulatedSite
 from atoll.simulator.training.task import Loop, Task
 from atoll.syncer.settings import SyncerSettings
@@ -83,7 +83,7 @@ class SlicedScript(Script):
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         super().__init__(task, settings)
-        self._min_samples = max(LEAST_ROWS, settings.job.least_rows)
+        self._min_samples = max(MIN_SLICE_SAMPLES, settings.job.least_rows)
         self.own_steps, num_samples = task.steps, len(task.data)
         num_epochs = 1 + task.steps * task.batch_size // num_samples
         order = torch.cat([torch.randperm(num_samples) for _ in range(num_epochs)])
@@ -96,13 +96,13 @@ class SlicedScript(Script):
             Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._min_samples)
         )
 
-    def between(self, turn: int, first: int, stop: float) -> Iterator[Any]:
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
         """Implements `Order`: batches `first` to `stop`. One list holds all epochs."""
         return iter(self._batches[first : int(min(stop, len(self._batches)))])
 
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
         slicer = Slicer(self.plan(name, site).job, heard)
-        hand = Hand(self, self, len(self._batches), self.task.batch_size, start=0)
+        hand = LoaderState(self, self, len(self._batches), self.task.batch_size, start=0)
         self._readers[name] = slicer, slicer.epoch(hand, 0)
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
@@ -130,7 +130,7 @@ class PlaceholderScript(Script):
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
         job = Job(Data(self._batch_size, digest=SAME), steps=self.own_steps, ends_itself=True)
-        return Plan(job, assign(job, RunRules(self.num_sites, marks=self._placeholders)))
+        return Plan(job, assign(job, RunRules(self.num_sites, placeholders=self._placeholders)))
 
     def batch_size(self, site: SimulatedSite) -> int:
         return self._batch_size

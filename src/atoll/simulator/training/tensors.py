@@ -17,7 +17,7 @@ from atoll.core.effects import InstallOrder, Merge
 from atoll.core.ids import PseudoGradient
 from atoll.core.plans import Plan
 from atoll.core.received import Received
-from atoll.core.scaling import RATE
+from atoll.core.scaling import LEARNING_RATE_METRIC
 from atoll.learner.model_files import was_loaded_by_name
 from atoll.learner.scaled_steps import (
     ScaledSteps,
@@ -159,7 +159,7 @@ class RunTensors(Payload):
         process.metrics = process.loop.step(samples, progress)
         node.spec = replace(node.spec, step_s=self.step_s(learner, len(samples)))
         if own_steps:
-            process.metrics[RATE] = rate_of(process.loop.optimizers[0])
+            process.metrics[LEARNING_RATE_METRIC] = rate_of(process.loop.optimizers[0])
         if node.step + 1 == own_steps:
             self.world.clock.after(0.0, node.finish)
         self.steps[learner] += 1

@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
-from atoll.core.job import LEAST_ROWS, Data, Job
+from atoll.core.job import MIN_SLICE_SAMPLES, Data, Job
 from atoll.core.settings import LARGEST_BUDGET, JobSettings
 from atoll.learner.dataloader.loaders import check_names, data_of, length_of
 from atoll.learner.dataloader.sampler_hook import WatchedSampler, is_stream, samplers_read
@@ -61,7 +61,7 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
         steps=corrections.steps or num_batches // accumulation,
         training=guess_training(),
         ends_itself=True,
-        least_rows=max(LEAST_ROWS, corrections.least_rows or _min_slice_for(models)),
+        least_rows=max(MIN_SLICE_SAMPLES, corrections.least_rows or _min_slice_for(models)),
     )
     name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
     as_settings = (
@@ -99,4 +99,4 @@ def _min_slice_for(models: Sequence[nn.Module]) -> int:
     """The fewest samples that a site's slice of a batch may have for these models."""
     parts = (part for model in models for part in model.modules())
     has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in parts)
-    return MIN_SLICE_WITH_BATCH_NORM if has_batch_norm else LEAST_ROWS
+    return MIN_SLICE_WITH_BATCH_NORM if has_batch_norm else MIN_SLICE_SAMPLES
