@@ -1,4 +1,8 @@
-"""`atoll chaos`: break a run on this machine on purpose, and check that it recovers."""
+"""`atoll chaos`: break a run on this machine on purpose, and check that it recovers.
+
+A *fault file* names a demo's settings file, and lists the faults to inject, such as killing a site.
+`Campaign` runs the demo with those faults. This hidden command is for Atoll's developers.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,10 @@ def chaos(
     """
     from atoll.demo.chaos.campaign import Campaign  # deferred: importing torch takes seconds
 
-    chosen = read_fault_file(file)
-    run = read_demo_file(file.parent / chosen.run)
-    faults = faults_of(chosen, run.names)
-    folder = directory or RUNS / f"{run.syncer.name}-chaos"
-    campaign = Campaign(folder, run, faults, chosen.minutes)
+    fault_file = read_fault_file(file)
+    demo = read_demo_file(file.parent / fault_file.run)
+    faults = faults_of(fault_file, demo.names)
+    folder = directory or RUNS / f"{demo.syncer.name}-chaos"
+    campaign = Campaign(folder, demo, faults, fault_file.minutes)
     show_run(campaign.run(), as_json)
     finish(campaign.report(), as_json)

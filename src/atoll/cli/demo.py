@@ -1,4 +1,8 @@
-"""`atoll demo`: train with three learners, kill one halfway, and show how the run recovers."""
+"""`atoll demo`: train at three sites, kill one halfway, and show how the run recovers.
+
+The demo uses the same launcher as `atoll up`, with all sites on this machine. Its default settings
+are in `demo/demo.toml`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from atoll.launcher.up import Launch
 
 def demo(
     file: Annotated[
-        Path | None, typer.Argument(help="Settings of your own: see docs/contributing/demo.md.")
+        Path | None, typer.Argument(help="Your own settings: see docs/contributing/demo.md.")
     ] = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Run folder. Default: new, in .atoll/runs.")
@@ -31,7 +35,7 @@ def demo(
     as_json: JsonLines = False,
     opens: OpensDashboard = False,
 ) -> None:
-    """Train at three sites, kill one, and watch the run heal.
+    """Train at three sites, kill one, and watch the run recover.
 
     Everything runs on this machine, in real processes. The final report shows the loss, how much of
     the training was merged, and the traffic.
@@ -45,12 +49,12 @@ def demo(
 
 
 def _kill_one(session: Session) -> None:
-    """Kill one learner, once, when the run has come far enough."""
+    """Called on every update. Kills one site, once, when the run's progress reaches `kill_at`."""
     progress, file = session.launch.progress, session.file
     if not session.faults and 0 < file.local.kill_at <= progress.share < 1:
-        there = [name for name in file.names if name in progress.status["learners"]]
-        if there:
-            session.kill(there[len(there) // 2])
+        joined = [name for name in file.names if name in progress.status["learners"]]
+        if joined:
+            session.kill(joined[len(joined) // 2])
 
 
 def finish(report: Report, as_json: bool) -> None:

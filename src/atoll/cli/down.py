@@ -1,4 +1,12 @@
-"""`atoll down`: end a run, fetch its model and files, and remove what Atoll has made."""
+"""`atoll down`: end a run, download its model and files, and clean up.
+
+`launcher/down.py` does the work, and deletes nothing until the downloads are verified. This module
+finds the run from the command's arguments, and prints the results. `atoll logs`, `atoll export` and
+`atoll up --new` reuse `launched_run` and `take_down`.
+
+A *part* is the run's syncer (its coordinator) or one of its training sites. A *place* is where a
+part runs, such as `ssh://me@box`; variables called `on` hold a place.
+"""
 
 from __future__ import annotations
 
@@ -40,28 +48,28 @@ def down(
     partial: Annotated[bool, typer.Option("--partial", help="As in `atoll export`.")] = False,
     fp32: Annotated[bool, typer.Option("--fp32", help="As in `atoll export`.")] = False,
     discard: Annotated[
-        bool, typer.Option("--discard", help="Fetch nothing. The model is lost for good.")
+        bool, typer.Option("--discard", help="Download nothing. The model is lost for good.")
     ] = False,
     only_stop: Annotated[
-        bool, typer.Option("--only-stop", help="End the run, but fetch and delete nothing.")
+        bool, typer.Option("--only-stop", help="End the run, but download and delete nothing.")
     ] = False,
     sites: SitePlaces = None,
     at: Annotated[
         str,
-        typer.Option(metavar="STORE", help="Without the run's folder: its --at, if it has one."),
+        typer.Option(metavar="STORE", help="The run's --at, if the run's folder is lost."),
     ] = "",
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
-    """End a run, fetch its model and files, and remove what Atoll has made.
+    """End a run, download its model and files, and clean up.
 
-    NAME-output gets the run's page, the logs, and what the command has written at each site.
-    Nothing is deleted until all that is on this machine and verified. Files that aren't fetched,
-    such as optimizer states or what doesn't fit here, stay on their machines, and you are told
-    where. If a place can't be reached, the exit code is 1, and you are told what may still cost
-    money.
+    NAME-output gets the run's dashboard, the logs, and the files that your command has written at
+    each site. Nothing is deleted until all that is on this machine and verified. Files that aren't
+    downloaded, such as optimizer states or files that don't fit here, stay on their machines, and
+    you are told where. If a machine can't be reached, the exit code is 1, and you are told what may
+    still cost money.
 
-    With --only-stop, an operator's invite will do in place of the run.
+    With --only-stop, you can pass an operator's invite instead of the run.
     """
     options = ExportOptions(out, base, partial, fp32)
     if only_stop and (discard or options != ExportOptions()):
@@ -81,29 +89,41 @@ def down(
 def launched_run(
     run: str, sites: list[str] | None, directory: Path | None, at: str = ""
 ) -> AbstractContextManager[FoundRun]:
-    """Find a run by its file, its name or its folder."""
-    name, known = run, [site.strip().partition(" ")[0] for site in sites or ()]  # as for `up`
-    folders = [directory] if directory else [folder_named(run).root, Path(run)]
-    root = next((root for root in folders if RunFolder(root).invite.exists()), None)
-    path = file_of_run(run, directory) if root is None or Path(run).is_file() else None
-    if path is not None:
-        file = read_sites(path, path.stem)
+    """Find a run and its parts. `run` is the run's file, name or folder, as the user typed it.
+
+    Normally the run's folder records the places. If that folder is lost, they come from the run
+    file, or from `sites` (--site) and `at` (--at, the bucket or shared folder).
+    """
+    name = run
+    places = [site.strip().partition(" ")[0] for site in sites or ()]  # --site 'PLACE ARGS'
+    candidates = [directory] if directory else [folder_named(run).root, Path(run)]
+    root = next((root for root in candidates if RunFolder(root).invite.exists()), None)
+    run_file = file_of_run(run, directory) if root is None or Path(run).is_file() else None
+    if run_file is not None:
+        file = read_sites(run_file, run_file.stem)
         name, at = file.name, at or file.launch.at
-        if not RunFolder(directory or folder_named(name).root).places.exists():
-            known += [table.on for table in (file.syncer, *file.sites) if table.on]
-    elif root == Path(run):
+        has_recorded_places = RunFolder(directory or folder_named(name).root).places.exists()
+        if not has_recorded_places:
+            places += [table.on for table in (file.syncer, *file.sites) if table.on]
+    elif root == Path(run):  # `run` is a folder, whose name may differ from the run's name
         name = invite_at(root).run
+    folder = _checked_folder(run, name, root or directory)
+    # A cluster's syncer may be on its login node, which is a place of its own.
+    syncer_places = [engine_at(place, name, folder).syncer_on for place in places]
+    places += [on for on in syncer_places if on != HERE]
+    return found_run(name, folder, places, f"{checked_place(at)}/{name}" if at else "")
+
+
+def _checked_folder(run: str, name: str, root: Path | None) -> RunFolder:
+    """The run's folder: `root`, or the default for `name`. Raises if another run is in it."""
     try:
-        folder = RunFolder(root or directory or folder_named(checked_name(name)).root)
-    except ValueError:
+        folder = RunFolder(root or folder_named(checked_name(name)).root)
+    except ValueError:  # `run` isn't a valid name, so the user must have meant a file
         raise SettingsError(f"there is no file {run}: pass the run's file or name") from None
     if folder.invite.exists() and invite_at(folder.invite).run != name:
         raise SettingsError(f"{folder.root} isn't the folder of run {name!r}: correct --dir")
     folder.check_version()
-    # A cluster's syncer may be on its login node.
-    hosts = [engine_at(place, name, folder).syncer_on for place in known]
-    known += [on for on in hosts if on != HERE]
-    return found_run(name, folder, known, f"{checked_place(at)}/{name}" if at else "")
+    return folder
 
 
 def warn(text: str) -> None:
@@ -112,7 +132,7 @@ def warn(text: str) -> None:
 
 
 def _stop(found: FoundRun, as_json: bool) -> None:
-    """End a run, and stop its parts. Exits with 1 if one may still be running."""
+    """End a run, and stop its parts. Exits with 1 if a part may still be running."""
     with found.folder.locked():
         poll = Teardown(found, say=warn).stop()
     _print_end(poll, found.name, found.folder.root, as_json)
@@ -143,6 +163,7 @@ def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: 
         if options.out is not None:
             teardown.check_out(options.out)
         teardown.end(options, discards)
+    # Machines that the user rents keep costing money after their parts have stopped.
     used = dict.fromkeys([*(on for on, parts in found.found.items() if parts), *teardown.left_off])
     rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
     if as_json:
@@ -170,6 +191,7 @@ def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: 
 
 
 def _print_results(teardown: Teardown, discards: bool) -> None:
+    """Say where the model and the files are, and what is left to do."""
     found = teardown.run
     if teardown.status.get("phase") == "ended":
         print(f"run {found.name!r} {headline(teardown.status)}")
@@ -199,12 +221,11 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
     if found.left and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")
     if not (teardown.problems or found.left):
-        print(
-            f"run {found.name!r} is down" + (", and what it had was discarded" if discards else "")
-        )
+        print(f"run {found.name!r} is down" + (", and its model was discarded" if discards else ""))
 
 
 def _warn_of_left_parts(found: FoundRun) -> None:
+    """Warn about each place that couldn't be reached or cleaned up."""
     for on, why in found.left.items():
         names = ", ".join(found.names_at(on)) or "anything"
         warn(f"atoll: {names} on {on} may still cost money: {why}")

@@ -1,10 +1,15 @@
-"""`atoll export`: save the merged model in a folder that other libraries can load."""
+"""`atoll export`: save the merged model in a folder that other libraries can load.
+
+The *merged model* is the one that the syncer (the run's coordinator) builds from all sites'
+updates. It only has the trained tensors, so frozen tensors are copied from the *base* model. A
+*snapshot* is an earlier state of the merged model that the syncer has kept.
+
+This module finds the weights and prints the result. `launcher/model/export.py` writes the folder.
+"""
 
 from __future__ import annotations
 
-import sys
 import time
-from functools import partial as bound
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated
@@ -13,7 +18,7 @@ import msgspec
 import typer
 from rich.table import Table
 
-from atoll.cli.down import launched_run
+from atoll.cli.down import launched_run, warn
 from atoll.cli.output import AsJson, WatchedRun, print_json, table_console
 from atoll.cli.quantities import megabytes
 from atoll.common.store.log.reader import has_begun
@@ -49,8 +54,8 @@ def export(
         bool,
         typer.Option(
             "--fp32",
-            help="Save the run's exact weights, to train on from them. Default: the first site's "
-            "dtype.",
+            help="Save the run's exact weights, to continue training from them. Default: the "
+            "first site's dtype.",
         ),
     ] = False,
     only_list: Annotated[bool, typer.Option("--list", help="Only list the snapshots.")] = False,
@@ -61,15 +66,14 @@ def export(
     You can do this during the run, once the initial weights are saved. The model has its frozen
     tensors, and an adapter stays an adapter. Models that aren't from transformers, PEFT or
     sentence-transformers are saved as safetensors, under their original tensor names. Their frozen
-    tensors are only included with --base. To add them after `atoll down`, pass the model that it
-    has fetched in place of the run.
+    tensors are only included with --base. To add them after `atoll down`, pass the downloaded
+    model's folder instead of the run.
     """
-    from atoll.launcher.model.parameters import (
-        snapshots_of,  # deferred: importing torch takes seconds
-    )
+    # Deferred, because importing torch takes seconds.
+    from atoll.launcher.model.parameters import snapshots_of
 
     if only_list:
-        _show(run, snapshots_of(RunFolder(run)), as_json)
+        _list_snapshots(run, snapshots_of(RunFolder(run)), as_json)
         return
     if out is None:
         raise SettingsError("--out is missing: name a new folder, or use --list")
@@ -87,13 +91,29 @@ def export(
         if not out.absolute().parent.is_dir():
             raise SettingsError(f"{out.parent} doesn't exist: create it, or use another --out")
         parameters, exported = _write(run, snapshot, out, base, partial, fp32)
+    _print_result(parameters, exported, out, bucket, as_json)
+
+
+def _print_result(
+    parameters: Parameters, exported: Exported, out: Path, bucket: str, as_json: bool
+) -> None:
+    """Say what was exported, and how to load it. `bucket` is empty if `out` is a local folder."""
     count, loader = parameters.layout.numel, exported.loader
     if as_json:
-        document = {"command": "export", "run": parameters.run, "out": bucket or str(out)}
-        document["source"] = parameters.source
-        figures = {"parameters": count, "versions": list(parameters.versions)}
-        print_json({**document, **figures, "loader": loader, "partial": exported.is_partial})
+        print_json(
+            {
+                "command": "export",
+                "run": parameters.run,
+                "out": bucket or str(out),
+                "source": parameters.source,
+                "parameters": count,
+                "versions": list(parameters.versions),
+                "loader": loader,
+                "partial": exported.is_partial,
+            }
+        )
         return
+    # Each fragment (a part of the model) is merged separately, so their versions may differ.
     low, high = min(parameters.versions), max(parameters.versions)
     versions = str(low) if low == high else f"{low} to {high}"
     print(f"{bucket or out}: {count:,} trained parameters of run {parameters.run!r}, ", end="")
@@ -111,7 +131,14 @@ def export(
 def _write(
     run: Path, snapshot: int | None, out: Path, base: str, partial: bool, fp32: bool
 ) -> tuple[Parameters, Exported]:
-    """Write the model to `out`. If needed, look on the syncer's disk and in the sites' copies."""
+    """Write the model to the local folder `out`.
+
+    The weights come from one of three sources:
+
+    * `run` itself, if it is a model that `atoll down` has fetched
+    * the run's log (the syncer's saved state), if this machine can read it
+    * otherwise, the syncer's machine or a site's copy of the model
+    """
     from atoll.launcher.earlier_model import NOTE, fetched_parameters
     from atoll.launcher.model.export import export_run, write_model
     from atoll.launcher.model.parameters import NotPublishedError
@@ -122,23 +149,24 @@ def _write(
             raise SettingsError(f"{run} only has the fetched weights: export them as they are")
         with fetched_parameters(run) as parameters:
             return parameters, write_model(out, parameters, base, partial)
-    if snapshot is not None or not _needs_search(RunFolder(run)):
+    if snapshot is not None or not _is_log_remote(RunFolder(run)):
         return export_run(run, snapshot, out, base, partial, fp32)
     with (
         launched_run(str(run), sites=None, directory=None) as found,
-        found_model(found, fp32, may_restart=False, say=bound(print, file=sys.stderr)) as model,
+        found_model(found, fp32, may_restart=False, say=warn) as model,
     ):
         if model.parameters is None:
             raise NotPublishedError(f"run {found.name!r} has no model yet: try again later")
         return model.parameters, write_model(out, model.parameters, base, partial)
 
 
-def _needs_search(folder: RunFolder) -> bool:
-    """Whether this is a run of `atoll up` whose log is elsewhere."""
+def _is_log_remote(folder: RunFolder) -> bool:
+    """Whether this is a run of `atoll up` whose log can't be read from this machine."""
     return folder.places.exists() and not has_begun(folder.blobs())
 
 
-def _show(run: Path, kept: dict[Kept, str], as_json: bool) -> None:
+def _list_snapshots(run: Path, kept: dict[Kept, str], as_json: bool) -> None:
+    """Print the run's snapshots. `kept` maps each snapshot to the reason why it is kept."""
     if as_json:
         rows = [
             msgspec.to_builtins(snapshot) | {"number": snapshot.entry, "why": why}
@@ -151,8 +179,8 @@ def _show(run: Path, kept: dict[Kept, str], as_json: bool) -> None:
         return
     table = Table(box=None, pad_edge=False)
     for heading in ("snapshot", "tokens", "size", "written", "why kept"):
-        right = heading in ("snapshot", "tokens", "size")
-        table.add_column(heading, justify="right" if right else "left")
+        is_number = heading in ("snapshot", "tokens", "size")
+        table.add_column(heading, justify="right" if is_number else "left")
     for snapshot, why in kept.items():
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.written_s))
         size = megabytes(snapshot.num_bytes)

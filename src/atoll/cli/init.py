@@ -1,4 +1,10 @@
-"""`atoll init`: create a new run's folder, with its run file, certificates and invite."""
+"""`atoll init`: create a new run's folder, with its run file, certificates and invite.
+
+This is for users who start the syncer (the run's coordinator) and each site themselves, instead of
+using `atoll up`. The *run file* has the run's settings, and the *invite* is the file with which a
+site finds and joins the run. Sites reach the syncer at an address or, with --at, through a *store*:
+a bucket or shared folder. The run's folder is created completely or not at all.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, run_file_name, whole_folder
 from atoll.launcher.config.template import PORT, run_file_text
 
-SITE = """
+HOW_TO_JOIN = """
   atoll run --invite {invite} --name site-a -- YOUR TRAINING COMMAND
 
 docs/trainers.md has recipes. To join from a script of your own instead, see docs/your-loop.md."""
@@ -30,7 +36,7 @@ def init(
     address: Annotated[
         str, typer.Option(help="HOST[:PORT] at which sites reach the syncer.")
     ] = f"127.0.0.1:{PORT}",
-    learners: Annotated[
+    num_sites: Annotated[
         int, typer.Option("--sites", "--learners", help="How many sites you expect.")
     ] = 2,
     tokens: Annotated[
@@ -68,15 +74,22 @@ def init(
         name = checked_name(directory.resolve().name)
     except ValueError as error:
         raise SettingsError(f"the folder's name becomes the run's name, but {error}") from None
-    public = _parse(address, "--address")
-    addresses = [public, *([_parse(standby, "--standby")] if standby else [])]
-    second = str(addresses[1]) if standby else ""
+    public = _parse_address_option(address, "--address")
+    addresses = [public, *([_parse_address_option(standby, "--standby")] if standby else [])]
+    standby_address = str(addresses[1]) if standby else ""
     store = f"{checked_place(at)}/{name}" if at else ""
-    if store:
+    if store:  # sites only talk to the store, so the syncer needs no public address
         public, addresses = Address("127.0.0.1", 0), []
     with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
         text = run_file_text(
-            name, public.port, _host(public), learners, tokens, steps, second, recipe
+            name,
+            public.port,
+            _listen_host(public),
+            num_sites,
+            tokens,
+            steps,
+            standby_address,
+            recipe,
         )
         (new_folder / run_file_name(name)).write_text(text, encoding="utf-8")
         try:
@@ -86,11 +99,12 @@ def init(
     _print_next_steps(directory, addresses, store, as_json)
 
 
-def _parse(text: str, option: str) -> Address:
+def _parse_address_option(text: str, option: str) -> Address:
     """Parse HOST[:PORT]. The default port is `PORT`."""
     try:
-        if ":" not in text or (text.count(":") > 1 and not text.startswith("[")):
-            as_ip_or_name(text)
+        is_bare_ipv6 = text.count(":") > 1 and not text.startswith("[")
+        if ":" not in text or is_bare_ipv6:
+            as_ip_or_name(text)  # raises if the host is invalid
             return Address(text, PORT)
         return parse_address(text)
     except AccessError as error:
@@ -101,7 +115,7 @@ def _needs_tls(addresses: list[Address]) -> bool:
     return not all(is_loopback(address.host) for address in addresses)
 
 
-def _host(public: Address) -> str:
+def _listen_host(public: Address) -> str:
     """The address to listen on: all interfaces, unless only this machine has to reach it."""
     if is_loopback(public.host):
         return public.host
@@ -109,17 +123,23 @@ def _host(public: Address) -> str:
 
 
 def _print_next_steps(directory: Path, addresses: list[Address], store: str, as_json: bool) -> None:
+    """Print the commands that start the run.
+
+    `addresses` has the syncer's address and then the standby's, if any. With a store it is empty.
+    """
     name = directory.resolve().name
     folder, run_file = str(directory), str(directory / run_file_name(name))
     invite = str(RunFolder(directory).invite)
     has_tls = _needs_tls(addresses)
-    learner_invite = store or (RunFolder(directory).invite.name if has_tls else invite)
+    # With TLS, sites are on other machines, and use a copy of the invite in their own folder.
+    site_invite = store or (RunFolder(directory).invite.name if has_tls else invite)
     commands = {
         "syncer": ["atoll", "syncer", folder],
         "watch": ["atoll", "watch", folder],
         "export": ["atoll", "export", folder, "--out", f"{folder}-model"],
     }
-    if addresses[1:] or store:
+    has_standby = len(addresses) > 1
+    if has_standby or store:
         commands["standby"] = [*commands["syncer"], "--standby"]
     lines = {step: shlex.join(words) for step, words in commands.items()}
     if as_json:
@@ -138,14 +158,14 @@ def _print_next_steps(directory: Path, addresses: list[Address], store: str, as_
     else:
         print(f"  (`atoll invite {folder} NAME` writes a revocable invite for one site)")
         print(f"\nStart the syncer on the machine at {addresses[0]}:\n\n  {lines['syncer']}")
-        if addresses[1:]:
+        if has_standby:
             print(
                 f"\nStart the standby on the machine at {addresses[1]}, using the same shared disk:"
             )
             print(f"\n  {lines['standby']}")
         intro = "Copy the invite to each site"
     print(f"\n{intro}. Start your training, with a different name at each site:")
-    print(SITE.format(invite=learner_invite))
+    print(HOW_TO_JOIN.format(invite=site_invite))
     if addresses and is_loopback(addresses[0].host):
         print(
             f"\nOnly this machine can reach {addresses[0]}. "

@@ -1,4 +1,9 @@
-"""`atoll invite`: write an invite for one learner, or for all learners matching a name pattern."""
+"""`atoll invite`: write an invite for one site, or for all sites that match a name pattern.
+
+An *invite* is a file with the syncer's address and a *pass*: a credential that is signed with the
+run's secret. The pass states the site's name, role and limits, so the syncer needn't be running
+when an invite is written.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +22,9 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder
 
 DAY_S = 86_400
-LEARNERS = 8
-"""The default limit for an invite with a pattern. Without a limit, one site could start so many
-learners that it would crowd out the others.
+DEFAULT_MAX_SITES = 8
+"""The default limit for an invite with a pattern. Without a limit, the invite's holder could
+join under so many names that it would crowd out the other sites.
 """
 
 
@@ -47,7 +52,7 @@ def invite(
         int,
         typer.Option(metavar="N", help="Maximum tokens per step; 0: same as other sites."),
     ] = 0,
-    learners: Annotated[
+    max_sites: Annotated[
         int,
         typer.Option(
             "--sites",
@@ -55,7 +60,7 @@ def invite(
             metavar="N",
             help="Maximum concurrent sites for a pattern; 0: no limit.",
         ),
-    ] = LEARNERS,
+    ] = DEFAULT_MAX_SITES,
     out: Annotated[
         Path | None, typer.Option(help="File to write. Default: NAME.invite in the run's folder.")
     ] = None,
@@ -63,7 +68,7 @@ def invite(
 ) -> None:
     """Write an invite for a single site.
 
-    Unlike `run.invite`, it only admits this name, and `atoll remove --revoke` cancels it. Choose
+    Unlike `run.invite`, it only admits this name, and `atoll remove --revoke` revokes it. Choose
     its role:
 
     `--role trusted` is for your own sites, and for partners with data of their own. Their work
@@ -80,7 +85,8 @@ def invite(
         )
     folder = RunFolder(run)
     expires = int(time.time() + days * DAY_S) if days else 0
-    limit = learners if "*" in name else 0
+    limit = max_sites if "*" in name else 0
+    # A guest's pass has the role LEARNER: it may train, but isn't trusted.
     granted = Role.LEARNER if role is RoleName.GUEST else Role[role.name]
     new_invite = read_invite(folder.invite).with_pass(
         folder.own_secret(), name, granted, expires, step_tokens, limit
@@ -88,7 +94,7 @@ def invite(
     file = out or folder.invite_made_for(name)
     if out is None and file.exists():
         raise SettingsError(
-            f"{file} already exists: use it, write another one with --out FILE, or cancel it "
+            f"{file} already exists: use it, write another one with --out FILE, or revoke it "
             f"first with `atoll remove {run} '{name}' --revoke`"
         )
     write_invite(file, new_invite)

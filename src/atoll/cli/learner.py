@@ -1,4 +1,8 @@
-"""`atoll learner`: train a built-in model as one learner of a run."""
+"""`atoll learner`: train a built-in model as one learner of a run.
+
+A *learner* is a site's training process. This hidden command is the trainer that `atoll demo` and
+`atoll chaos` start. Its training loop is in `demo/trainer/loop.py`.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +48,17 @@ def learner(
     ] = None,
     leave_s: Annotated[
         float,
-        typer.Option(metavar="S", help="Seconds to send the last work, on top of a link's needs."),
+        typer.Option(
+            metavar="S",
+            help="Seconds to upload unsent work when stopping, on top of the transfer time.",
+        ),
     ] = LEAVE_S,
 ) -> None:
     """Train a built-in model as one learner of a run.
 
-    It is a small language model, to try a run before you bring your own. The learner exits when the
-    run is over. On SIGTERM or Ctrl-C it sends its remaining work and exits with code 0; a second
-    signal ends it immediately.
+    The model is a small language model, for trying a run before you use your own. The learner exits
+    when the run is over. On SIGTERM or Ctrl-C it sends its remaining work and exits with code 0; a
+    second signal ends it immediately.
     """
     train = from_table(TrainSettings, table_in(settings or ()))
     from atoll.demo.trainer import loop
@@ -60,6 +67,7 @@ def learner(
     log_to_stderr("info")
     options = SiteOptions(tapes=tapes, leave_s=leave_s, leave_on=(signal.SIGTERM, signal.SIGINT))
     done = loop.take_part(train, invite, name, options, min_step_s, metrics)
-    # `atoll run` would take the exit code 0 for a loop that is shorter than the run.
+    # To a supervisor such as `atoll run`, exit code 0 means that the loop has finished its
+    # training. So a supervised learner that was stopped early needs another code.
     code = site.TOLD_TO_STOP if site.is_supervised() and not done.has_ended else 0
     raise typer.Exit(code)

@@ -1,4 +1,8 @@
-"""`atoll logs`: show what a site or the syncer has printed."""
+"""`atoll logs`: show the output of a site or syncer that `atoll up` has started.
+
+A *part* is the run's syncer or one of its sites. A *place* is where a part runs, such as
+`ssh://me@box`; variables called `on` hold a place. The output is fetched from that place.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from atoll.cli.down import launched_run
 from atoll.cli.output import AsJson, LaunchedRun, RunDir, SitePlaces, print_json
 from atoll.core.settings import SettingsError
 from atoll.launcher.engines.calls import EngineError, printable
+from atoll.launcher.found_run import FoundRun
 
 
 def logs(
@@ -22,30 +27,37 @@ def logs(
     directory: RunDir = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a site or the syncer of `atoll up` has printed.
+    """Show the output of a site or syncer that `atoll up` has started.
 
-    Without a site, this lists the run's parts, with their places and states.
+    Without a site, this lists the syncer and the sites, with their places and states.
     """
     with launched_run(run, sites, directory) as found:
         parts = found.parts()
-        if not site:
-            rows = [
-                (name, on, f"{state.phase} {state.why}".strip())
-                for name, (on, state) in parts.items()
-            ]
-            rows += [(", ".join(found.names_at(on)), on, why) for on, why in found.left.items()]
-            text = "".join(f"{name:<16} {on:<32} {state}\n" for name, on, state in rows)
-        elif site in parts:
-            text = found.places[parts[site][0]].logs(site, lines)
-        else:
-            for on, why in found.left.items():
-                if site in found.names_at(on):
-                    raise EngineError(f"{site} ({on}): {why}")
-            raise SettingsError(
-                f"run {found.name!r} has no {site!r}: use one of {', '.join(parts)}"
-            )
+        text = _output_of(found, site, lines) if site else _list_of_parts(found)
     if as_json:
         states = {name: {"on": on, "state": state.phase} for name, (on, state) in parts.items()}
         print_json({"command": "logs", "parts": states, "text": text})
     else:
         print(printable(text), end="")
+
+
+def _list_of_parts(found: FoundRun) -> str:
+    """A line for each part with its place and state, and for each place that didn't answer."""
+    rows = [
+        (name, on, f"{state.phase} {state.why}".strip())
+        for name, (on, state) in found.parts().items()
+    ]
+    rows += [(", ".join(found.names_at(on)), on, why) for on, why in found.left.items()]
+    return "".join(f"{name:<16} {on:<32} {state}\n" for name, on, state in rows)
+
+
+def _output_of(found: FoundRun, name: str, num_lines: int) -> str:
+    """The last lines that a part has printed. Raises if the part is unreachable or unknown."""
+    parts = found.parts()
+    if name in parts:
+        on, _ = parts[name]
+        return found.places[on].logs(name, num_lines)
+    for on, why in found.left.items():  # the places that didn't answer
+        if name in found.names_at(on):
+            raise EngineError(f"{name} ({on}): {why}")
+    raise SettingsError(f"run {found.name!r} has no {name!r}: use one of {', '.join(parts)}")

@@ -1,4 +1,8 @@
-"""`atoll ls`: list the runs in this folder."""
+"""`atoll ls`: list the runs in this folder, and what is still running.
+
+All runs are polled in parallel (`launcher/overview.py`). A run that can't be reached is still
+listed, and the reason goes to standard error.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +24,12 @@ from atoll.launcher.parts import in_parallel
 def ls(as_json: AsJson = False) -> None:
     """List the runs in this folder, and what is still running.
 
-    This asks each run's machines. If one doesn't answer, the exit code is 1. A run that is "off"
-    isn't finished, and nothing of it is running.
+    This asks each run's machines. If a machine doesn't answer, the exit code is 1. A run that is
+    "off" isn't finished, but has no running processes.
     """
     runs = in_parallel(_overview_or_error, folders_here())
     if as_json:
-        print_json({"command": "ls", "runs": [_plain(run) for run in runs]})
+        print_json({"command": "ls", "runs": [_json_row(run) for run in runs]})
     elif runs:
         table_console().print(_table(runs))
     else:
@@ -34,13 +38,13 @@ def ls(as_json: AsJson = False) -> None:
         if run.state == "unknown" and run.status:
             print(f"atoll: {run.name}: {run.status['health']['why']}", file=sys.stderr)
         for place, why in run.unreachable.items():
-            print(f"atoll: {run.name}: can't look at {place}: {why}", file=sys.stderr)
+            print(f"atoll: {run.name}: can't reach {place}: {why}", file=sys.stderr)
     if any(run.unreachable for run in runs):
         raise typer.Exit(1)
 
 
 def _overview_or_error(folder: RunFolder) -> Overview:
-    """A damaged run, or one whose bucket is away, mustn't hide the others."""
+    """The run's overview. An error becomes the state "unknown", so other runs are still listed."""
     try:
         return overview_of(folder)
     except Exception as error:
@@ -49,7 +53,7 @@ def _overview_or_error(folder: RunFolder) -> Overview:
         return Overview(folder.root.name, folder.root, "unknown", {}, [], {"the run": str(error)})
 
 
-def _plain(run: Overview) -> dict[str, Any]:
+def _json_row(run: Overview) -> dict[str, Any]:
     return {
         "run": run.name,
         "folder": str(run.folder),
@@ -63,7 +67,7 @@ def _plain(run: Overview) -> dict[str, Any]:
 
 def _table(runs: list[Overview]) -> Table:
     table = Table("run", "state", "progress", "cost", "running", box=None, pad_edge=False)
-    for run in map(_plain, runs):
+    for run in map(_json_row, runs):
         progress = "" if run["progress"] is None else f"{run['progress']:.0%}"
         cost = f"{run['cost']:.2f}" if run["cost"] else ""
         running = [*run["running"], *(f"? ({place})" for place in run["unreachable"])]

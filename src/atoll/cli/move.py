@@ -1,4 +1,9 @@
-"""`atoll move`: move a run to another place, such as a bucket."""
+"""`atoll move`: move a run's saved state into a bucket or a shared folder.
+
+Afterwards, sites and the syncer (the run's coordinator) communicate through that location. The
+run's *invite*, the file that tells sites where the run is, is replaced last: it only points to the
+new location once all files are there.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ def move(
             print(f"\r{done} of {total} files", end="" if done < total else "\n", file=sys.stderr)
 
     invite = invite_to(name, (), "", secret, address)
-    reserve(target, invite.run_id, address)
+    reserve(target, invite.run_id, address)  # raises if the location is already in use
     move_run(source, target, address, show_progress)
     target.create(INVITE, text_of(invite))
     folder.replace_invite(invite)

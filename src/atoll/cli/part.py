@@ -1,4 +1,9 @@
-"""`atoll part`: what `atoll up` starts on every node. It isn't listed in `atoll --help`."""
+"""`atoll part`: the hidden command that `atoll up` starts on every node.
+
+A *part* is a run's syncer or one of its sites. The launcher describes the part in `part.json`, and
+this command starts and supervises it. Processes left over from an earlier start of the same part
+are ended first, so that the part never runs twice on a node.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +28,12 @@ def part(
 ) -> None:
     """Run the syncer or a site of a run on this node."""
     log_to_stderr("info")
-    own = read_private(file, part_in)
+    description = read_private(file, part_in)
     if not probe:
         take_over(file.parent, 2 * LEAVE_S)
-    if own.is_syncer:
-        reason = supervise_syncer(own, file.parent)
+    if description.is_syncer:
+        exit_reason = supervise_syncer(description, file.parent)
     else:
-        reason = supervise_site(own, file.parent, probe)
-    print(f"atoll: {reason.why}", file=sys.stderr)
-    raise typer.Exit(reason.code)
+        exit_reason = supervise_site(description, file.parent, probe)
+    print(f"atoll: {exit_reason.why}", file=sys.stderr)
+    raise typer.Exit(exit_reason.code)

@@ -1,4 +1,8 @@
-"""`atoll relay`: what `atoll up` starts for sites that can't reach the syncer. It isn't listed."""
+"""`atoll relay`: a hidden command that forwards traffic for sites that can't reach the syncer.
+
+`atoll up` starts it on the user's machine, which can reach both sides over SSH. See
+`launcher/relay.py`.
+"""
 
 from __future__ import annotations
 
@@ -12,5 +16,5 @@ from atoll.launcher.relay import keep_relay
 
 
 def relay(folder: Annotated[Path, typer.Argument(help="The run's folder.")]) -> None:
-    """Carry the sites' traffic through this machine, until the run is over."""
+    """Forward the sites' traffic through this machine, until the run is over."""
     keep_relay(RunFolder(folder))

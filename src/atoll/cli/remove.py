@@ -1,4 +1,9 @@
-"""`atoll remove`: go on without a site, or cancel its invites."""
+"""`atoll remove`: continue a run without a site, or revoke the site's invites.
+
+There are two operations. *Retiring* a site only tells the syncer (the run's coordinator) to stop
+expecting it. *Revoking* also invalidates the site's invites (its credential files), so that the
+site can't join again with them.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +33,17 @@ def remove(
         typer.Argument(metavar="SITE", help="The site's name, as shown by `atoll watch`."),
     ],
     revokes: Annotated[
-        bool, typer.Option("--revoke", help="Cancel the invites for this name, or this pattern.")
+        bool, typer.Option("--revoke", help="Revoke the invites for this name, or this pattern.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Go on without a site that won't come back, or cancel its invites.
+    """Continue without a site that won't come back, or revoke its invites.
 
     The run then no longer reports the site as missing. The site can still rejoin later.
 
-    With --revoke, the site is thrown out even if it is training, and its invites stop working. With
-    the run's own folder, that works even if the syncer is down. `atoll invite` can write a new
-    invite for the same name later.
+    With --revoke, the site is removed even if it is training, and its invites stop working. If you
+    pass the run's own folder, that works even while the syncer is down. `atoll invite` can write a
+    new invite for the same name later.
     """
     if revokes:
         _revoke(run, sites, as_json)
@@ -47,6 +52,7 @@ def remove(
 
 
 def _retire(run: Path, sites: list[str], as_json: bool) -> None:
+    """Retire the sites, and wait until the run no longer reports them as missing."""
     watcher = watcher_at(run)
     for site in sites:
         ask_to_retire(watcher.invite, site)
@@ -62,23 +68,25 @@ def _retire(run: Path, sites: list[str], as_json: bool) -> None:
 
 
 def _revoke(run: Path, names: list[str], as_json: bool) -> None:
+    """Revoke all invites for these names or patterns, and delete their files in the run folder."""
     invite, folder = invite_at(run), RunFolder(run)
-    is_own = folder.secret.exists()
+    has_secret = folder.secret.exists()  # False if `run` is only an operator's invite
     for name in names:
-        is_site_of_up = folder.own_invite(name).exists()
-        file = folder.own_invite(name) if is_site_of_up else folder.invite_made_for(name)
-        issued_ms = read_invite(file).pass_.issued_ms if is_own and file.exists() else 0
+        is_started_by_up = folder.own_invite(name).exists()
+        file = folder.own_invite(name) if is_started_by_up else folder.invite_made_for(name)
+        issued_ms = read_invite(file).pass_.issued_ms if has_secret and file.exists() else 0
         try:
             ask_to_revoke(invite, name, issued_ms)
         except UnreachableError:
-            if not (is_own and revoke_in_log(folder.blobs(), name, issued_ms)):
+            # The run's owner can write to the run's log instead, which the next syncer reads.
+            if not (has_secret and revoke_in_log(folder.blobs(), name, issued_ms)):
                 raise
         note = ""
-        if is_site_of_up:
+        if is_started_by_up:
             folder.revoked(name).touch()
             delete_file(file)
             note = f". `atoll up` now leaves it out, unless you add --reinvite {name}"
-        elif is_own and file != folder.invite and file.exists():
+        elif has_secret and file != folder.invite and file.exists():
             delete_file(file)  # so that `atoll invite` can write a new one
             note = f"; deleted {file}. Other invites aren't affected"
         elif "*" not in name and not file.exists():
@@ -96,7 +104,7 @@ def _note_on_rejoining(run: Path, name: str) -> str:
     the caller revokes first and checks afterwards: revoking a misspelled name is harmless, but
     leaving a real invite valid is not.
     """
-    joined = history_of(watcher_at(run)).carried
+    joined = history_of(watcher_at(run)).carried  # has a key for every site that has joined
     if name in joined:
         return (
             f". But {name} can join again under another name if it has run.invite. To prevent "

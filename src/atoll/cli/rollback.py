@@ -1,4 +1,8 @@
-"""`atoll rollback`: continue a run from an earlier snapshot of its model."""
+"""`atoll rollback`: continue a run from an earlier snapshot of its model.
+
+A *snapshot* is a state of the merged model that the syncer (the run's coordinator) has kept. The
+rollback is written directly to the run's log, its saved state, so no syncer has to be running.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +25,12 @@ def rollback(
     """Return to an earlier snapshot of the model.
 
     Use this if the model is damaged. The syncer and sites can keep running: they all continue
-    from the snapshot. Work merged since then no longer counts towards the budget.
+    from the snapshot. Work merged since then no longer counts towards the run's length.
     """
     from atoll.common.store.log.rollback import roll_back  # deferred: importing torch takes seconds
 
     folder = RunFolder(run)
-    folder.own_secret()  # only the run's owner may do this
+    folder.own_secret()  # raises unless this is the run's owner
     tokens = roll_back(folder.blobs(), to)
     if as_json:
         print_json({"snapshot": to, "merged": tokens})

@@ -1,4 +1,12 @@
-"""`atoll run`: make a training command one site of a run."""
+"""`atoll run`: make a training command one site of a run.
+
+A *site* is a machine or cluster that trains its own copy of the model. The user's command runs
+unchanged in a subprocess, where Atoll hooks into its trainer. A `Supervisor` restarts the command
+after a crash, and decides the exit code.
+
+The command may have *placeholders*, which are replaced before it starts. With four sites,
+`--accumulation {batch:8}` becomes `--accumulation 2` (`core/placeholders.py`).
+"""
 
 from __future__ import annotations
 
@@ -49,7 +57,9 @@ def run(
     leave_s: Annotated[
         float,
         typer.Option(
-            metavar="S", min=0, help="Seconds to send the last work, on top of a link's needs."
+            metavar="S",
+            min=0,
+            help="Seconds to upload unsent work when stopping, on top of the transfer time.",
         ),
     ] = LEAVE_S,
     start_s: Annotated[
@@ -69,9 +79,8 @@ def run(
     and as a best effort with any other PyTorch loop. A command that crashes is started again.
     The numbers in `{batch:N}` and `{length:N}` are divided among the sites.
 
-    Exit codes: 0 the run is over; 2 a mistake that a restart won't cure, or the run is
-    suspended; 75 it was told to stop;
-    1 it keeps failing, but may work later.
+    Exit codes: 0 the run is over; 1 the command keeps failing, but may work later; 2 a mistake that
+    a restart won't fix, or the run is suspended; 75 the site was told to stop.
     """
     if not is_name(name):
         raise SettingsError(f"--name {name!r}: use 1 to {LONGEST_NAME} letters, digits, - and _")
@@ -80,18 +89,18 @@ def run(
             f"{command[0]!r} isn't a command that can be run here: check its name, and activate "
             "the environment that has it"
         )
-    has_marks = bool(placeholders_in(shlex.join(command)))
+    has_placeholders = bool(placeholders_in(shlex.join(command)))
     log_to_stderr("info")
     if wait_for_optimizer:
         os.environ[site.WAIT_FOR_OPTIMIZER] = "1"
-    # Launchers may change the working directory.
+    # Use absolute paths, because the training command may change its working directory.
     place = address_of(invite) if is_bucket(invite) else str(Path(invite).absolute())
     checkpoint = checkpoint.absolute()
-    found = find_invite(place, WAIT_S)
-    if has_marks:
-        command = _divided(command, found)
+    found_invite = find_invite(place, WAIT_S)
+    if has_placeholders:
+        command = _fill_placeholders(command, found_invite)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
-    program = SiteProgram(line, found, place, name, checkpoint)
+    program = SiteProgram(line, found_invite, place, name, checkpoint)
     code, why, *_ = Supervisor(program, Restarts(may_move=True), StateFile()).run()
     print(f"atoll: {name}: {why}", file=sys.stderr)
     if as_json:
@@ -99,12 +108,12 @@ def run(
     raise typer.Exit(code)
 
 
-def _divided(command: list[str], invite: Invite) -> list[str]:
-    """Divide the marked numbers among the sites that the run began with."""
+def _fill_placeholders(command: list[str], invite: Invite) -> list[str]:
+    """Replace the command's placeholders. This asks the syncer how many sites the run has (M)."""
     from atoll.learner.run_terms import FirstContact
 
     with closing(FirstContact(endpoint_of(invite), time.monotonic() + WAIT_S)) as syncer:
-        text, marks = divided(shlex.join(command), syncer.terms().protocol.M)
-    os.environ[site.MARKS] = marks.to_text()
+        text, effects = divided(shlex.join(command), syncer.terms().protocol.M)
+    os.environ[site.MARKS] = effects.to_text()
     print(f"atoll: this site runs {shlex.join(shlex.split(text))}", file=sys.stderr)
     return shlex.split(text)

@@ -1,4 +1,13 @@
-"""`atoll syncer`: start a run's syncer, or a standby that can take over."""
+"""`atoll syncer`: start a run's syncer, or a standby that can take over.
+
+The *syncer* is the run's coordinator: it merges the sites' updates into one model. A *standby* is a
+second syncer that waits until the first one is gone. Sites find both through the run's *invite*, a
+file with their addresses and a credential.
+
+Before it starts the syncer (`syncer/main.py`), this module checks that the run file agrees with the
+invite and, for a resumed run, with the saved settings. In a *shared* run (`RunFolder.is_shared`),
+sites reach the syncer through a bucket or shared folder, so addresses and ports aren't checked.
+"""
 
 from __future__ import annotations
 
@@ -60,17 +69,18 @@ def syncer(
 
     log_to_stderr("info")
     if run_file.is_dir():
-        run_file = _file_in(RunFolder(run_file))
+        run_file = _settings_file_in(RunFolder(run_file))
     RunFolder(directory or run_file.parent).check_version()  # first: old settings may be invalid
     run = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
-    new = not folder.resolved.exists()
-    if new and standby and not folder.is_shared:
+    is_first_start = not folder.resolved.exists()
+    if is_first_start and standby and not folder.is_shared:
         raise SettingsError(
             f"no run has started in {folder.root}: start its syncer first, without --standby"
         )
-    if new:
-        run = _begin(folder, run, host or run.service.host, port or run.service.port)
+
+    if is_first_start:
+        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
         if not standby:
             print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
     else:
@@ -79,6 +89,7 @@ def syncer(
         requested, run = run, folder.resume(run)
         for sentence in ignored_changes(run, requested):
             print(sentence, file=sys.stderr)
+
     if standby:
         port = port or (0 if folder.is_shared else _standby_port(run))
     if not (as_json or standby):
@@ -86,26 +97,31 @@ def syncer(
     service = run.service
     service = replace(service, host=host or service.host, port=port or service.port)
     if not (standby or folder.is_shared):
-        _mention_other_port(folder, service.port)
+        _warn_if_port_differs(folder, service.port)
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(new=not standby and folder.is_new)
     options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
     after_s = takeover_after if standby else 0.0
     process = SyncerProcess(replace(run, service=service), options, as_json, after_s, watch_stdin)
     code = process.run()
-    kept = Status()
-    with suppress(StoreError):  # the exit code matters more than the last line
-        kept = load_status(folder.blobs())
-    if is_at_rest(kept) and not as_json:
-        lines = [f"run {run.name!r} {headline(kept)}", *summary_lines(kept), next_step(folder.root)]
+
+    status = Status()
+    with suppress(StoreError):  # the exit code matters more than the summary
+        status = load_status(folder.blobs())
+    if is_at_rest(status) and not as_json:
+        summary = summary_lines(status)
+        lines = [f"run {run.name!r} {headline(status)}", *summary, next_step(folder.root)]
         print(*lines, sep="\n", file=sys.stderr)
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
     raise typer.Exit(code)
 
 
-def _file_in(folder: RunFolder) -> Path:
-    """The settings for a folder's syncer. `atoll up` adds some that its run file doesn't have."""
+def _settings_file_in(folder: RunFolder) -> Path:
+    """The file with the syncer's settings, for a user who has passed the run's folder.
+
+    `atoll up` adds settings that aren't in the run file, so its runs use the saved settings.
+    """
     if folder.places.exists():
         return folder.resolved
     if not (folder.invite.exists() and folder.run_file.exists()):
@@ -128,8 +144,9 @@ def _folder_of_run(run_file: Path, directory: Path) -> RunFolder:
 
 
 def _refuse_second_syncer(folder: RunFolder) -> None:
-    """Raise SettingsError if a syncer is running. A second one at another address would take over
-    the run, and the learners wouldn't find it.
+    """Raise SettingsError if a syncer is running.
+
+    A second syncer at another address would take over the run, and the sites wouldn't find it.
     """
     invite = invite_at(folder.root)
     if fetch_status(invite):
@@ -138,8 +155,8 @@ def _refuse_second_syncer(folder: RunFolder) -> None:
         )
 
 
-def _mention_other_port(folder: RunFolder, port: int) -> None:
-    """Say so if the invite has another port. That is only right behind port forwarding."""
+def _warn_if_port_differs(folder: RunFolder, port: int) -> None:
+    """Warn if the invite doesn't have this port. Such a run only works with port forwarding."""
     addresses = invite_at(folder.invite).addresses
     if all(address.port != port for address in addresses):
         print(
@@ -150,7 +167,7 @@ def _mention_other_port(folder: RunFolder, port: int) -> None:
 
 
 def _standby_port(run: SyncerSettings) -> int:
-    """The port on which learners look for a standby."""
+    """The port on which sites expect a standby."""
     service = run.service
     if not service.standby:
         raise SettingsError(
@@ -185,9 +202,9 @@ def _check_invite(folder: RunFolder, run: SyncerSettings, host: str) -> None:
         print(f"{folder.invite} now points to {first}: copy it to each site again", file=sys.stderr)
 
 
-def _begin(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> SyncerSettings:
+def _begin_run(folder: RunFolder, run: SyncerSettings, host: str, port: int) -> SyncerSettings:
     """Check and save the settings of a new run. Returns them as saved."""
-    from atoll.syncer.api.accept import listen  # deferred, as above
+    from atoll.syncer.api.accept import listen  # deferred: importing torch takes seconds
 
     _check_invite(folder, run, host)
     run = run.with_table("service", host=host, port=port)

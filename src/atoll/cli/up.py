@@ -1,4 +1,15 @@
-"""`atoll up`: start a whole run, and show it until it ends."""
+"""`atoll up`: start a whole run, and show it until it ends.
+
+A run has one *syncer* (its coordinator) and several *sites* (machines or clusters that train). A
+*place* says where one of them runs, such as `here` or `ssh://me@box`. The launcher
+(`launcher/up.py`) does the work. This module is its user interface, and has three steps:
+
+1. Get the *run file*, the TOML file that describes the run. Options and a training command are
+   first turned into a run file, so both ways of calling the command take the same path.
+2. If the run already exists, decide whether to continue it or to start over. A change to the
+   *experiment* (the commands, code and configs) is never applied or ignored without asking.
+3. Launch the run, show its progress, and print the result with the command to run next.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +21,7 @@ import tomllib
 import webbrowser
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType
@@ -52,8 +63,20 @@ from atoll.launcher.request import LaunchRequest
 from atoll.launcher.rescue import LogLostError
 from atoll.launcher.up import Launch
 
-MOST_CHANGES = 5
-"""How many changes of an experiment are named."""
+MAX_CHANGES_SHOWN = 5
+"""If the experiment has changed, the question to the user lists at most this many changes."""
+
+
+@dataclass(frozen=True)
+class RunSource:
+    """A run file, and the folder of the run that it describes."""
+
+    file: SitesFile
+    """The parsed run file."""
+    text: str
+    path: Path | None
+    """Where the run file is; None if it was generated from the command's options."""
+    folder: RunFolder
 
 
 def up(
@@ -67,11 +90,11 @@ def up(
             "--site",
             metavar="PLACE",
             help="here, ssh://me@box, slurm://me@login/PARTITION, k8s://CONTEXT/NAMESPACE, "
-            "ray://HEAD or sky://CLOUD. Repeat it for each site. Words after the place are added "
-            "to that site's command, such as a smaller batch: --site 'PLACE WORDS'.",
+            "ray://HEAD or sky://CLOUD. Repeat it for each site. Arguments after the place are "
+            "added to that site's command, such as a smaller batch size: --site 'PLACE ARGS'.",
         ),
     ] = None,
-    name: Annotated[str, typer.Option(help="The run's name. Default: this folder's.")] = "",
+    name: Annotated[str, typer.Option(help="The run's name. Default: this folder's name.")] = "",
     steps: Annotated[
         int,
         typer.Option(
@@ -84,15 +107,16 @@ def up(
         str,
         typer.Option(
             metavar="KIND",
-            help="`own` if each site has its own data, so that their epochs add up. Also `iid` "
-            "or `non-iid`, for own data of one kind or of several, and `same`.",
+            help="`own` if each site has its own data, so that their epochs add up. `iid` and "
+            "`non-iid` also say whether that data has one distribution or several. `same` if all "
+            "sites have the same dataset.",
         ),
     ] = "",
     allow_duplicate_work: Annotated[
         bool,
         typer.Option(
             "--allow-duplicate-work",
-            help="Go on even if no time is saved, or if two sites train on the same batches.",
+            help="Continue even if no time is saved, or if two sites train on the same batches.",
         ),
     ] = False,
     corrections: Annotated[
@@ -108,7 +132,7 @@ def up(
     ] = "",
     secrets: Annotated[
         list[str] | None,
-        typer.Option("--secret", metavar="NAME", help="Pass on this environment variable."),
+        typer.Option("--secret", metavar="NAME", help="Forward this environment variable."),
     ] = None,
     gpus: Annotated[str, typer.Option(help="GPUs for each site, such as 8 or A100:8.")] = "",
     image: Annotated[str, typer.Option(help="Container image, for Kubernetes and clouds.")] = "",
@@ -127,15 +151,15 @@ def up(
         bool,
         typer.Option(
             "--continue",
-            help="Train the run's model on: after an edit or `down`, or from a site's copy.",
+            help="Keep training the run's model: after an edit or `down`, or from a site's copy.",
         ),
     ] = False,
     is_new: Annotated[
-        bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start anew.")
+        bool, typer.Option("--new", help="Take the run down, as `atoll down` does, and start over.")
     ] = False,
     reinvited: Annotated[
         list[str] | None,
-        typer.Option("--reinvite", metavar="SITE", help="Take back a site that was revoked."),
+        typer.Option("--reinvite", metavar="SITE", help="Invite a revoked site again."),
     ] = None,
     as_json: JsonLines = False,
     opens: OpensDashboard = False,
@@ -146,239 +170,71 @@ def up(
     `atoll up --site ssh://me@box --site slurm://me@login/gpu -- trl sft --config sft.yaml`
 
     This checks every site, copies the working folder, runs the setup, starts the syncer and the
-    sites, and shows the run. Repeating it only starts what is missing, and removes sites that you
-    have left out. If the syncer's machine is gone, leave it out too: the run goes on at the others.
-    If the command, the code or a config has changed, you choose between --continue
-    and --new. Ctrl-C stops the sites on this machine; all others go on, and heal by themselves.
-    `atoll down` fetches the model, and the files that the sites have written. After that,
-    --continue goes on from the fetched model.
+    sites, and shows the run. Repeating the command only starts what is missing, and removes the
+    sites that you have left out. If the syncer's machine is gone, leave it out too: the run
+    continues at the other sites. If the command, the code or a config has changed, you choose
+    between --continue and --new.
+
+    Ctrl-C stops the sites on this machine. All others keep training, and recover from failures
+    automatically. `atoll down` downloads the model, and the files that the sites have written.
+    After that, --continue resumes from the downloaded model.
 
     Exit codes: 0 the run is complete, or --detach has started it; 3 it is suspended, and repeating
     the command continues it; 4 it has ended, but is incomplete; 1 and 2 errors.
     """
-    launch: dict[str, Any] = {"setup": setup, "secrets": secrets, "image": image, "at": at}
-    launch["wait_for_optimizer"] = wait_for_optimizer
-    run = {"data": data, "allow_duplicate_work": allow_duplicate_work}
     if continues and is_new:
         raise SettingsError("pass either --continue or --new")
-    repeat, may_lose_log = REPEAT, continues
-    if continues or is_new:
-        repeat += f" (without {'--new' if is_new else '--continue'})"
-    path = None
+    run_options = {"data": data, "allow_duplicate_work": allow_duplicate_work}
+    launch_options: dict[str, Any] = {
+        "setup": setup,
+        "secrets": secrets,
+        "image": image,
+        "at": at,
+        "wait_for_optimizer": wait_for_optimizer,
+    }
     if sites and words:
-        launch["command"] = shlex.join(words)
-        name = name or re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
+        name = name or _default_name()
         tables = {
-            "run": {"run": name, "budget_steps": steps}
-            | {key: run[key] for key in run if run[key]},
+            "run": {"run": name, "budget_steps": steps} | _without_unset(run_options),
             "job": _job_table(corrections or []),
-            "launch": {key: value for key, value in launch.items() if value},
+            "launch": _without_unset(launch_options | {"command": shlex.join(words)}),
         }
         folder = RunFolder(directory) if directory else folder_named(name)
         text = _run_file_text(tables, sites, gpus, name, folder)
-        file = sites_in(tomllib.loads(text))
-    elif sites or len(words or ()) != 1:
+        source = RunSource(sites_in(tomllib.loads(text)), text, None, folder)
+    elif sites or not words or len(words) > 1:
         raise SettingsError(
             "pass a run file, or sites and a command: atoll up --site here -- python train.py"
         )
-    elif name or steps or corrections or gpus or any((launch | run).values()):
+    elif any([name, steps, corrections, gpus, *run_options.values(), *launch_options.values()]):
         raise SettingsError("with a run file, the run's settings belong in it: remove the options")
     else:
-        assert words is not None
-        path = file_of_run(words[0], directory)
-        if path is None and continues:
-            path = _fetched_run_file(words[0])
-        path = path or Path(words[0])
-        file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
-        folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
+        source = _read_run_file(words[0], directory, continues)
+
     if only_print:
-        rendered = LaunchRequest(file, folder).render()
+        rendered = LaunchRequest(source.file, source.folder).render()
         if sites:
-            print(f"# ======== the run file\n{text}")
+            print(f"# ======== the run file\n{source.text}")
         print(rendered)
         return
-    experiment, earlier = experiment_of(file, path, folder), saved_experiment(folder)
-    if earlier is not None and not (continues or is_new):
-        changes = experiment.changes_since(earlier)
-        if changes:
-            continues = _asked_to_continue(file.name, changes)
-            is_new = not continues
-        else:  # files that have appeared since are no reason to restart the sites
-            experiment = msgspec.structs.replace(experiment, files=earlier.files)
-    if is_new and folder.invite.exists():
-        _take_down_earlier(file, folder, as_json)
-    request = LaunchRequest(file, folder, text, detach, experiment=experiment, repeat=repeat)
-    request = replace(request, reinvited=reinvited or (), may_lose_log=may_lose_log)
-    has_folder = bool(folder.run_ids)
-    model = _fetched_model(file.name) if continues and not has_folder else None
-    if not (has_folder or continues):
-        record_new_start(file.name)
-    launched = Launch(replace(request, earlier_model=model, continues=continues and has_folder))
-    try:
-        _show(launched, as_json, opens)
-    except LogLostError as error:
-        _confirm_rescue(error)
-        launched = Launch(replace(launched.request, may_lose_log=True))
-        _show(launched, as_json, opens)
-    core = launched.core
-    outcome = core.outcome or outcome_in(core.status)
-    _print_result(launched, outcome, as_json)
-    if outcome or core.has_ended:
-        raise typer.Exit(EXIT_CODES[outcome])
+    request = _continue_or_start(source, continues, is_new, as_json)
+    _launch(replace(request, detaches=detach, reinvited=reinvited or ()), as_json, opens)
 
 
-def _show(launched: Launch, as_json: bool, opens: bool) -> None:
-    try:
-        show_run(launched.run(), as_json, launched if opens else None)
-    except KeyboardInterrupt:
-        what = "goes on at the other sites" if launched.core.has_remote_parts else "is stopped"
-        if launched.core.stage == "syncer" and not launched.core.has_ended:
-            warn(f"run {launched.name!r} isn't up yet, and nothing is lost: {REPEAT} to go on")
-        elif launched.core.has_ended:
-            warn(f"run {launched.name!r} is over. To fetch its model: {_down(launched)}")
-        else:
-            warn(f"run {launched.name!r} {what}; {_next(launched)}")
-        here = launched.places[HERE].states()
-        _warn_of_cut_off(name for name, state in here.items() if state.is_cut_off)
-        raise
+# ---------------------------------------------------------------- 1. the run file
 
 
-def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> None:
-    file, status = launched.request.file, launched.progress.status
-    if as_json:
-        states = {name: state.phase for name, state in launched.core.states.items()}
-        result = {
-            "command": "up",
-            "run": file.name,
-            "over": launched.core.has_ended,
-            "outcome": outcome,
-            "parts": states,
-        }
-        print_json(result | {"cost": status.get("cost", 0.0), "was_over": launched.was_over})
-    elif outcome == "suspended":
-        problem = problems.RunSuspended(f"no site is left. See `atoll logs {file.name} SITE`")
-        why = f"is suspended: {explain(problem, Audience('up', launched.request.repeat))}"
-        if is_at_rest(status):
-            why = headline(status)
-        print(f"run {file.name!r} {why}")
-        print(
-            *summary_lines(status),
-            f"to end it with the model that it has: {_down(launched)}",
-            sep="\n",
-        )
-        _warn_of_rented(launched)
-    elif launched.core.has_ended:
-        unknown = "is over, but its last status can't be read, so it may be incomplete"
-        print(f"run {file.name!r} {headline(status) if outcome else unknown}")
-        best = best_checkpoint(launched.core.states)
-        for line in summary_lines(status, f"{best[1]} at {best[0]}" if best else ""):
-            print(line)
-        sites = launched.core.sites.items()
-        _warn_of_cut_off(
-            name
-            for name, site in sites
-            if site.is_cut_off and (launched.was_over or site.node.is_sent_home)
-        )
-        if launched.was_over:
-            print(
-                "it was already over, so nothing was trained. To train again, as after an "
-                "edit, add --new. With a larger length, --continue trains its model on"
-            )
-        print(f"next: {_down(launched)}")
-    else:
-        print(f"run {file.name!r} is up; {_next(launched)}")
+def _default_name() -> str:
+    """The working folder's name, without the characters that a run's name can't have."""
+    return re.sub(r"[^\w.-]+", "-", Path.cwd().name, flags=re.ASCII).strip("._-")
 
 
-def _warn_of_rented(launched: Launch) -> None:
-    places = dict.fromkeys(part.table.on for part in launched.core.parts.values())
-    if rented := [on for on in places if on != HERE and launched.places[on].is_always_paid]:
-        print(f"Atoll can't switch off {', '.join(rented)}, so they may still cost money")
-
-
-def _warn_of_cut_off(sites: Iterable[str]) -> None:
-    names = ", ".join(sites)
-    if names:
-        warn(
-            f"the command didn't finish at {names}, so what it saves at its end may be missing "
-            "or incomplete. The run's model isn't affected"
-        )
-
-
-def _asked_to_continue(name: str, changes: list[str]) -> bool:
-    """Ask whether to continue the run or to start a new one. Without a terminal, this raises."""
-    text = f"run {name!r} was started with another experiment: " + "; ".join(changes[:MOST_CHANGES])
-    if len(changes) > MOST_CHANGES:
-        text += f"; and {len(changes) - MOST_CHANGES} more"
-    if not _can_ask():
-        raise SettingsError(
-            f"{text}. Add --continue to train its model on with these changes, or --new to fetch "
-            "its model and start a new run"
-        )
-    print(text, file=sys.stderr)
-    question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
-    answer = ""
-    while answer not in ("c", "n"):
-        answer = typer.prompt(question, err=True).lower()[:1]
-    return answer == "c"
-
-
-def _confirm_rescue(error: LogLostError) -> None:
-    """Raise unless the user wants to give up the log. Its machine may only be rebooting."""
-    if _can_ask() and typer.confirm(f"{error}. Go on?", err=True):
-        return
-    raise SettingsError(
-        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
-        "or disk back, do that instead"
-    ) from error
-
-
-def _can_ask() -> bool:
-    return sys.stdin.isatty() and sys.stderr.isatty()
-
-
-def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> None:
-    other = invite_at(folder.invite).run
-    if other != file.name:
-        raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
-    with closing(Places(file.name, folder)) as places:
-        survey = PlaceSurvey(places, folder)
-        survey.ask(on for _, on in survey.recorded)
-        survey.give_up_silent(file)
-    with found_run(file.name, folder, [], "") as found:
-        take_down(found, ExportOptions(), discards=False, as_json=as_json)
-
-
-def _fetched_model(name: str) -> Path | None:
-    """The model of a run that was taken down. None if its first start has failed."""
-    model = last_fetched(name)
-    if model is None and any(Path(f"{name}-{what}").exists() for what in ("model", "output")):
-        raise SettingsError(
-            f"run {name!r} was taken down, and no folder here has its model with the file {NOTE}: "
-            "move that back or link to it, or remove --continue to start anew"
-        )
-    if model is None:
-        warn(f"run {name!r} has no model yet, so it starts from the beginning")
-    return model
-
-
-def _fetched_run_file(name: str) -> Path | None:
-    """The copy that `atoll down` has saved last."""
-    outputs = takewhile(Path.exists, numbered_paths(f"{name}-output"))
-    copies = [folder / run_file_name(name) for folder in outputs]
-    return next((path for path in reversed(copies) if path.exists()), None)
-
-
-def _down(launched: Launch) -> str:
-    name, root = launched.name, launched.folder.root
-    return f"atoll down {name}" + ("" if root == folder_named(name).root else f" --dir {root}")
-
-
-def _next(launched: Launch) -> str:
-    repeat = launched.request.repeat
-    return f"{repeat} to see it again. To fetch the model and clean up: {_down(launched)}"
+def _without_unset(options: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in options.items() if value}
 
 
 def _job_table(corrections: list[str]) -> dict[str, int | str]:
+    """The run file's [job] table, from the `--job KEY=VALUE` options."""
     table: dict[str, int | str] = {}
     for correction in corrections:
         key, _, value = (part.strip(' "') for part in correction.partition("="))
@@ -391,29 +247,200 @@ def _job_table(corrections: list[str]) -> dict[str, int | str]:
 def _run_file_text(
     tables: dict[str, Any], sites: list[str], gpus: str, run: str, folder: RunFolder
 ) -> str:
-    """The run file that says the same as these options."""
-    text = tomli_w.dumps({name: table for name, table in tables.items() if table})
-    given = [(on, args.strip()) for on, _, args in (site.strip().partition(" ") for site in sites)]
-    for on, _ in given:
-        kind_of(on)  # a mistake in it would otherwise show as one in the site's name
+    """A run file with these TOML tables, and a [[site]] table for each `--site 'PLACE ARGS'`."""
+    text = tomli_w.dumps(_without_unset(tables))
+    split_sites = (site.strip().partition(" ") for site in sites)
+    places_and_args = [(place, args.strip()) for place, _, args in split_sites]
+    for place, _ in places_and_args:
+        kind_of(place)  # raises for a misspelled place, before a site's name is derived from it
     with closing(Places(run, folder)) as places:
-        names = PlaceSurvey(places, folder).names_for(given)
-    for name, (on, args) in zip(names, given, strict=True):
-        table = {"name": name, "on": on, "args": args, "gpus": gpus}
-        text += f"\n[[site]]\n{tomli_w.dumps({key: table[key] for key in table if table[key]})}"
+        names = PlaceSurvey(places, folder).names_for(places_and_args)
+    for name, (place, args) in zip(names, places_and_args, strict=True):
+        table = _without_unset({"name": name, "on": place, "args": args, "gpus": gpus})
+        text += f"\n[[site]]\n{tomli_w.dumps(table)}"
     return text
 
 
+def _read_run_file(run: str, directory: Path | None, continues: bool) -> RunSource:
+    """Find and read the run file. `run` is the file's path, or the run's name or folder."""
+    path = file_of_run(run, directory)
+    if path is None and continues:
+        path = _fetched_run_file(run)
+    path = path or Path(run)  # if there is no such file, reading it raises the error
+    file, text = read_sites(path, path.stem), path.read_text(encoding="utf-8")
+    folder = RunFolder(directory) if directory else _folder_of(path) or folder_named(file.name)
+    return RunSource(file, text, path, folder)
+
+
+def _fetched_run_file(name: str) -> Path | None:
+    """The newest copy of the run file that `atoll down` has saved in an output folder, if any."""
+    outputs = takewhile(Path.exists, numbered_paths(f"{name}-output"))
+    copies = [folder / run_file_name(name) for folder in outputs]
+    return next((path for path in reversed(copies) if path.exists()), None)
+
+
 def _folder_of(path: Path) -> RunFolder | None:
-    """The run's folder, if this is the run file in it."""
+    """The run's folder, if `path` is the run file inside it."""
     folder = RunFolder(path.parent)
     return folder if folder.invite.exists() and folder.run_file == path else None
+
+
+# ---------------------------------------------------------------- 2. continue, or start over
+
+
+def _continue_or_start(
+    source: RunSource, continues: bool, is_new: bool, as_json: bool
+) -> LaunchRequest:
+    """Decide what happens to an earlier run with this name, and return what to launch.
+
+    `continues` and `is_new` are the options --continue and --new. If the experiment has changed
+    and neither was passed, the user is asked. To start over, the earlier run is taken down here.
+    """
+    file, folder = source.file, source.folder
+    # These two depend on the options themselves, not on the user's answer below.
+    repeat, may_lose_log = REPEAT, continues
+    if continues or is_new:
+        repeat += f" (without {'--new' if is_new else '--continue'})"
+
+    experiment, earlier = experiment_of(file, source.path, folder), saved_experiment(folder)
+    if earlier is not None and not (continues or is_new):
+        changes = experiment.changes_since(earlier)
+        if changes:
+            continues = _ask_whether_to_continue(file.name, changes)
+            is_new = not continues
+        else:  # files that have appeared since are no reason to restart the sites
+            experiment = msgspec.structs.replace(experiment, files=earlier.files)
+    if is_new and folder.invite.exists():
+        _take_down_earlier(file, folder, as_json)
+
+    # `atoll down` deletes the run's folder. To continue after that, a new run starts from the
+    # model that `atoll down` has fetched.
+    run_exists = bool(folder.run_ids)
+    earlier_model = None
+    if not run_exists:
+        if continues:
+            earlier_model = _fetched_model(file.name)
+        else:
+            record_new_start(file.name)
+    return LaunchRequest(
+        file,
+        folder,
+        source.text,
+        experiment=experiment,
+        continues=continues and run_exists,
+        earlier_model=earlier_model,
+        may_lose_log=may_lose_log,
+        repeat=repeat,
+    )
+
+
+def _ask_whether_to_continue(name: str, changes: list[str]) -> bool:
+    """Ask whether to continue the run (True) or start over. Without a terminal, this raises."""
+    listed = "; ".join(changes[:MAX_CHANGES_SHOWN])
+    text = f"run {name!r} was started with another experiment: {listed}"
+    if len(changes) > MAX_CHANGES_SHOWN:
+        text += f"; and {len(changes) - MAX_CHANGES_SHOWN} more"
+    if not _can_ask():
+        raise SettingsError(
+            f"{text}. Add --continue to keep training its model with these changes, or --new to "
+            "fetch its model and start a new run"
+        )
+    print(text, file=sys.stderr)
+    question = "[c]ontinue its model with these changes, or fetch it and start a [n]ew run?"
+    answer = ""
+    while answer not in ("c", "n"):
+        answer = typer.prompt(question, err=True).lower()[:1]
+    return answer == "c"
+
+
+def _can_ask() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> None:
+    """Do what `atoll down` does to the run in `folder`: end it, fetch its model, and delete it."""
+    other = invite_at(folder.invite).run
+    if other != file.name:
+        raise SettingsError(f"{folder.root} belongs to run {other!r}: use another --dir")
+    # An unreachable place that the new run doesn't use must not block the new run.
+    with closing(Places(file.name, folder)) as places:
+        survey = PlaceSurvey(places, folder)
+        survey.ask(on for _, on in survey.recorded)
+        survey.give_up_silent(file)
+    with found_run(file.name, folder, [], "") as found:
+        take_down(found, ExportOptions(), discards=False, as_json=as_json)
+
+
+def _fetched_model(name: str) -> Path | None:
+    """The model that `atoll down` fetched from this run; None if the run never had a model."""
+    model = last_fetched(name)
+    if model is None and any(Path(f"{name}-{what}").exists() for what in ("model", "output")):
+        raise SettingsError(
+            f"run {name!r} was taken down, and no folder here has its model with the file {NOTE}: "
+            "move that back or link to it, or remove --continue to start over"
+        )
+    if model is None:
+        warn(f"run {name!r} has no model yet, so it starts from the beginning")
+    return model
+
+
+# ---------------------------------------------------------------- 3. launch, and show the run
+
+
+def _launch(request: LaunchRequest, as_json: bool, opens: bool) -> None:
+    """Launch the run, show it, and print the result. A run's outcome sets the exit code."""
+    launched = Launch(request)
+    try:
+        _show_until_interrupted(launched, as_json, opens)
+    except LogLostError as error:
+        _confirm_rescue(error)
+        launched = Launch(replace(launched.request, may_lose_log=True))
+        _show_until_interrupted(launched, as_json, opens)
+    core = launched.core
+    outcome = core.outcome or outcome_in(core.status)
+    _print_result(launched, outcome, as_json)
+    if outcome or core.has_ended:
+        raise typer.Exit(EXIT_CODES[outcome])
+
+
+def _confirm_rescue(error: LogLostError) -> None:
+    """Raise unless the user agrees to continue from a site's copy of the model.
+
+    That gives up the run's log (the syncer's saved state), whose machine may only be rebooting.
+    """
+    if _can_ask() and typer.confirm(f"{error}. Go on?", err=True):
+        return
+    raise SettingsError(
+        f"{error}. To do so, add --continue. If you can bring the syncer's machine "
+        "or disk back, do that instead"
+    ) from error
+
+
+def _show_until_interrupted(launched: Launch, as_json: bool, opens: bool) -> None:
+    """Show the run. On Ctrl-C, say what is still running and what to do next."""
+    try:
+        show_run(launched.run(), as_json, launched if opens else None)
+    except KeyboardInterrupt:
+        name, core = launched.name, launched.core
+        if core.has_ended:
+            warn(f"run {name!r} is over. To fetch its model: {_down_command(launched)}")
+        elif core.stage == "syncer":  # the syncer is still starting
+            warn(f"run {name!r} isn't up yet, and nothing is lost: {REPEAT} to continue")
+        else:
+            what = "goes on at the other sites" if core.has_remote_parts else "is stopped"
+            warn(f"run {name!r} {what}; {_next_steps(launched)}")
+        local_states = launched.places[HERE].states()
+        _warn_of_cut_off(site for site, state in local_states.items() if state.is_cut_off)
+        raise
 
 
 def show_run(
     updates: Generator[Progress, None, None], as_json: bool, to_open: Launch | None = None
 ) -> None:
-    """Show a run until it ends. Once `to_open` has a page, open that in a browser."""
+    """Show a run's updates until they end. `atoll demo` and `atoll chaos` use this too.
+
+    If `to_open` is given, its dashboard is opened in a browser as soon as it is available.
+    """
     with _stopped_by_sigterm(), closing(updates), RunDisplay() as display:
         for progress in updates:
             if to_open is not None and to_open.dashboard:
@@ -439,3 +466,85 @@ def _stopped_by_sigterm() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+def _print_result(launched: Launch, outcome: Outcome | None, as_json: bool) -> None:
+    if as_json:
+        print_json(
+            {
+                "command": "up",
+                "run": launched.name,
+                "over": launched.core.has_ended,
+                "outcome": outcome,
+                "parts": {name: state.phase for name, state in launched.core.states.items()},
+                "cost": launched.progress.status.get("cost", 0.0),
+                "was_over": launched.was_over,
+            }
+        )
+    elif outcome == "suspended":
+        _print_suspended(launched)
+    elif launched.core.has_ended:
+        _print_ended(launched, outcome)
+    else:
+        print(f"run {launched.name!r} is up; {_next_steps(launched)}")
+
+
+def _print_suspended(launched: Launch) -> None:
+    """Say why the run is suspended: it has stopped early, but can be continued."""
+    name, status = launched.name, launched.progress.status
+    if is_at_rest(status):
+        why = headline(status)
+    else:
+        problem = problems.RunSuspended(f"no site is left. See `atoll logs {name} SITE`")
+        why = f"is suspended: {explain(problem, Audience('up', launched.request.repeat))}"
+    print(f"run {name!r} {why}")
+    for line in summary_lines(status):
+        print(line)
+    print(f"to end it with its current model: {_down_command(launched)}")
+    places = dict.fromkeys(part.table.on for part in launched.core.parts.values())
+    if rented := [on for on in places if on != HERE and launched.places[on].is_always_paid]:
+        print(f"Atoll can't switch off {', '.join(rented)}, so they may still cost money")
+
+
+def _print_ended(launched: Launch, outcome: Outcome | None) -> None:
+    """Summarize a run that has ended. `outcome` is None if its last status can't be read."""
+    status = launched.progress.status
+    unknown = "is over, but its last status can't be read, so it may be incomplete"
+    print(f"run {launched.name!r} {headline(status) if outcome else unknown}")
+    where_best_is = ""
+    if best := best_checkpoint(launched.core.states):
+        site_name, path = best
+        where_best_is = f"{path} at {site_name}"
+    for line in summary_lines(status, where_best_is):
+        print(line)
+    _warn_of_cut_off(
+        name
+        for name, site in launched.core.sites.items()
+        if site.is_cut_off and (launched.was_over or site.node.is_sent_home)
+    )
+    if launched.was_over:
+        print(
+            "it was already over, so nothing was trained. To train again, as after an "
+            "edit, add --new. With a larger length, --continue keeps training its model"
+        )
+    print(f"next: {_down_command(launched)}")
+
+
+def _warn_of_cut_off(sites: Iterable[str]) -> None:
+    """Warn that the training command crashed or was stopped at these sites, if there are any."""
+    names = ", ".join(sites)
+    if names:
+        warn(
+            f"the command didn't finish at {names}, so what it saves at its end may be missing "
+            "or incomplete. The run's model isn't affected"
+        )
+
+
+def _down_command(launched: Launch) -> str:
+    name, root = launched.name, launched.folder.root
+    return f"atoll down {name}" + ("" if root == folder_named(name).root else f" --dir {root}")
+
+
+def _next_steps(launched: Launch) -> str:
+    repeat, down = launched.request.repeat, _down_command(launched)
+    return f"{repeat} to see it again. To fetch the model and clean up: {down}"

@@ -1,4 +1,9 @@
-"""`atoll verify`: replay a run's recordings, and check every decision."""
+"""`atoll verify`: replay a run's recordings, and check every decision.
+
+The syncer and the sites record each event and each decision in *tapes*. Their logic is
+deterministic, so replaying the events must give the same decisions. The checks are in
+`common/observe/tape/verify.py`; this module prints their report.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +41,8 @@ def _show(report: verifier.VerifyReport) -> None:
     for heading in ("", "check", "what must hold", "found"):
         table.add_column(heading)
     for check in report.checks:
-        mark = "[green]ok[/]" if check.ok else "[red]no[/]"
-        table.add_row(mark, check.name.replace("_", " "), check.rule, check.detail)
+        result = "[green]ok[/]" if check.ok else "[red]no[/]"
+        table.add_row(result, check.name.replace("_", " "), check.rule, check.detail)
     console.print(table)
     for title, lines in (("torn", report.torn), ("missing", report.missing), ("", report.notes)):
         for line in lines:
