@@ -93,5 +93,5 @@ def test_device_trains_beside_the_cpu_and_is_timed(how, two_cards):
     done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     found = {each["name"]: each for each in json.loads(done.stdout)["findings"]}
-    assert "the same bits" in found["device"]["note"]
+    assert "bit-identical" in found["device"]["note"]
     assert "shortest step" in found["speed"]["value"] and "pinned" in found["memory"]["value"]
