@@ -1,10 +1,14 @@
-"""Sums, medians and averages that come out the same with every version of Python."""
+"""Small arithmetic helpers whose results are the same in every version of Python.
+
+The cores use these so that replaying a recorded run gives bit-identical decisions.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 SMOOTHING = 0.2
+"""The weight of the newest value in `smooth`."""
 
 
 def total(counts: Iterable[int]) -> int:
@@ -20,7 +24,7 @@ def median(values: list[float]) -> float:
 
 
 def smooth(old: float, new: float) -> float:
-    """An exponential moving average, initialised with the first value."""
+    """Update an exponential moving average. An `old` of 0 means that `new` is the first value."""
     return new if old <= 0 else old + SMOOTHING * (new - old)
 
 
@@ -30,5 +34,5 @@ def ceil_div(count: int, divisor: int) -> int:
 
 
 def round_up(count: int, unit: int) -> int:
-    """The next multiple of `unit`."""
+    """The smallest multiple of `unit` that is at least `count`."""
     return ceil_div(count, unit) * unit

@@ -1,4 +1,4 @@
-"""The one way to back off: after each failure in a row, pause twice as long."""
+"""Exponential backoff for all retries: after each failure in a row, pause twice as long."""
 
 from __future__ import annotations
 

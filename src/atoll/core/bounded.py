@@ -1,4 +1,7 @@
-"""Counts and dictionaries that stay bounded, whatever the learners claim."""
+"""Counts and dictionaries with a size limit, for values that learners send to the syncer.
+
+A faulty or malicious learner must not be able to overflow a count or fill the syncer's memory.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def capped_sum(count: int, tokens: int) -> int:
 
 
 def remember(memory: dict[str, _V], key: str, value: _V) -> None:
-    """Store a value, and forget the oldest one if there are too many."""
+    """Store a value, and evict the least recently stored key beyond `REMEMBERED` entries."""
     memory.pop(key, value)  # so that the key moves to the end
     memory[key] = value
     if len(memory) > REMEMBERED:

@@ -1,7 +1,12 @@
-"""What a core wants done, each with the reason for it.
+"""Effects: what the syncer's core or a learner's core tells its driver to do, and why.
 
-The driver carries out the effects, and reports any failure as an event. Two effects are equal if
-their fields and reason codes match, so a replay can be compared with a recording.
+The cores are state machines without any I/O. `handle` takes an event (`events.py`) and returns
+effects. The *driver* carries them out on sockets, disks and tensors, and reports results and
+failures as new events. Two effects are equal if their fields and reason codes match, so a replay
+can be compared with a recording.
+
+The model is merged one *fragment* at a time, and each merge makes a new *version* of the fragment.
+Version 0 is the initial weights. A *boundary* is the moment between two steps of a training loop.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ VERSION_0 = Reason("initial", "version 0")
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """An event was ignored, and changed nothing."""
+    """The core ignored an invalid or outdated event from `who`, and its state is unchanged."""
 
     who: str
     reason: Reason
@@ -46,44 +51,48 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Credit:
-    """What a merge adds to a seat's count (`workload/ledger.py`), in the unit of the run's length.
-    The other fields say how far the merged steps of a sliced loop reach, see `Sliced`.
+    """How much training a merged pseudo-gradient adds to the count of a *seat*, a site's numbered
+    place in the run (`workload/ledger.py`).
     """
 
     seat: int
     work: float
+    """The amount, in the unit of the run's length."""
     position: int = 0
+    """For a loop that trains on slices of batches: how far its merged steps reach, as in
+    `Sliced.position`."""
     whole_steps: float = 0.0
+    """For such a loop: its merged steps, as in `Sliced.whole_steps`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeTerm:
-    """A pseudo-gradient as part of a merge, with its weight and the factor that it is scaled by.
-    `counts` is the part of its steps that counts (see `workload/shares.py`). The `scale` includes
-    it. A guest's work has no `credit`.
-    """
+    """One pseudo-gradient in the weighted average that a merge computes."""
 
     pseudo_gradient: PseudoGradient
     weight: float
+    """Its weight in the average."""
     scale: float
+    """The factor by which its values are multiplied first."""
     is_guest: bool = False
+    """Whether it comes from a guest, a learner that isn't trusted."""
     counts: float = 1.0
+    """The share of its steps that counts, from 0 to 1 (`workload/shares.py`). `scale` already
+    includes this factor."""
     credit: Credit | None = None
+    """What it adds to the run's progress; None for a guest's work."""
 
     @property
     def learner(self) -> str:
-        """Who has sent it."""
+        """The name of the learner that sent the pseudo-gradient."""
         return self.pseudo_gradient.id.learner
 
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merge these pseudo-gradients into `fragment`, write the result to disk, report `Merged`.
+    """Merge pseudo-gradients into a new version of a fragment, save it, and report `Merged`.
 
-    The record on disk contains these fields. A restart needs only the record and the bytes of the
-    new version. `terms` are sorted by learner; version 0 has none. `merged_tokens` and
-    `spent` (budget used, in the budget's unit) are running totals over all merges of this fragment.
-    There are `leads` if work counts by shares (see `shares.counted`). `coding` is for the new
+    The log entry contains these fields. A restart needs only that entry and the bytes of the new
     version.
     """
 
@@ -91,11 +100,17 @@ class Merge:
     version: int
     round: int = 0
     terms: tuple[MergeTerm, ...] = ()
+    """The pseudo-gradients, sorted by learner. Version 0 has none."""
     merged_tokens: int = 0
+    """The tokens in all merges of this fragment so far."""
     reason: Reason = VERSION_0
     spent: int = 0
+    """How much of the run's length all merges of this fragment have used, in its unit."""
     leads: tuple[tuple[str, float], ...] = ()
+    """With non-IID data: how far each site's data is ahead of the others' (`workload/shares.py`).
+    Otherwise empty."""
     coding: Coding = USUAL
+    """How the new version is compressed."""
 
     @property
     def is_rollback(self) -> bool:
@@ -114,7 +129,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Make this record durable, then report `Persisted(number)`."""
+    """Write a decision other than a merge to the run's log, then report `Persisted(number)`."""
 
     number: int
     kind: str
@@ -144,10 +159,10 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class CutOrder:
-    """At the next boundary, carry out any ordered install, then copy this fragment as
-    pseudo-gradient `id`.
+    """At the next boundary, copy this fragment to make pseudo-gradient `id`.
 
-    If the fragment's install has to wait, the cut waits too.
+    An install that is ordered for the fragment comes first. If the install has to wait, the cut
+    waits too.
     """
 
     fragment: int
@@ -158,16 +173,20 @@ class CutOrder:
 
 @dataclass(frozen=True, slots=True)
 class InstallOrder:
-    """At the next boundary install a fetched version.
+    """At the next boundary, apply a downloaded version of a fragment to the learner's parameters.
 
-    `rule` is "set" (theta <- published), or "keep" for a learner that keeps its own work:
-    theta <- published + (theta - base) - scale * the pseudo-gradient `merged_number`.
+    `rule` says what happens to the learner's own work since the installed version (`base`):
 
-    `merged_number` is the learner's pseudo-gradient in this version (0 if none). Its work is now in
-    `published`, so it is subtracted from the learner's own work. `scale` comes from `scale_of` (0
-    if there is nothing to subtract). It ignores any scaling by `with_room_left`, which leaves room
-    for late learners: their work fills that room when it arrives, so under "carry" the whole
-    pseudo-gradient is subtracted. Nor does it depend on shares (`workload/shares.py`).
+        "set"    parameters = new version
+        "keep"   parameters = new version + (parameters - base) - scale * merged pseudo-gradient
+
+    `merged_number` is the number of the learner's pseudo-gradient in the new version (0 if none).
+    That work is now in the version, so it is subtracted to avoid having it twice.
+
+    `scale` comes from `scale_of`, and is 0 if there is nothing to subtract. It ignores two other
+    factors that the merge may have applied. `with_room_left` leaves room for late learners, whose
+    work fills that room when it arrives. And work that didn't count because of shares
+    (`workload/shares.py`) must be removed too, or it would pile up.
     """
 
     fragment: int
@@ -205,7 +224,9 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Download `version` of a fragment, or a later one. `full` means all values, not changes."""
+    """Download `version` of a fragment, or a later version. With `full`, download all values
+    instead of the changes since the version that the learner has.
+    """
 
     fragment: int
     version: int
@@ -216,23 +237,27 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class ReadOwn:
-    """Read the model's own weights, one fragment after another (`learner/start.py`)."""
+    """Read the weights that the learner's script has loaded, one fragment at a time, in case they
+    are the run's version 0 (`core/learner/start.py`).
+    """
 
     reason: Reason
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetOwn:
-    """The own weights aren't version 0, so no download may build on them."""
+    """The learner's own weights aren't version 0, so no download may build on them."""
 
     reason: Reason
 
 
 @dataclass(frozen=True, slots=True)
 class UploadInitial:
-    """Upload these fragments of the own weights as version 0. Skip any that is saved meanwhile.
+    """Upload these fragments of the learner's own weights as version 0. Skip any fragment that the
+    syncer gets from another learner meanwhile.
 
-    If they `are_installed`, read them from that version: the loop may have changed the model.
+    If the weights `are_installed` as version 0, read them from that copy, because the loop may have
+    changed the model since.
     """
 
     reason: Reason
@@ -292,7 +317,7 @@ class Outbox:
         self.begin()
 
     def begin(self) -> None:
-        """Start on the next event."""
+        """Reset the outbox for the next event."""
         self.effects: list[Effect] = []
         self.to_notify: set[str] = set()
         """Learners that get news after this event."""
@@ -312,6 +337,6 @@ class Outbox:
         self.effects.append(Note(Reason(code, sentence)))
 
     def refuse(self, who: str, code: str, sentence: str) -> None:
-        """Refuse the event."""
+        """Ignore the current event, which came from `who`, and record why."""
         self.effects.append(Refuse(who, Reason(code, sentence)))
         self.refused = True

@@ -1,7 +1,9 @@
-"""Words each problem in `problems.py`, with the advice that fits how the run was started.
+"""Turns a `Problem` into a message for the user: what is wrong, and how to fix it.
 
-For example, a suspended run is continued by "restart the sites" if they were started by hand, and
-by "repeat this command" under `atoll up`. The result is only for people: no code reads it.
+`problems.py` only holds the facts, and this is the one place where they become text. The advice
+depends on how the run was started (`Audience`). For example, a suspended run is continued by
+"restart the sites" if they were started by hand, and by "repeat this command" under `atoll up`.
+The result is only for people: no code reads it.
 """
 
 from __future__ import annotations
@@ -75,8 +77,9 @@ def explain(problem: problems.Problem, to: Audience) -> str:
                 f"such as {{length:2000}}, and {_set_data('own', to)}"
             )
         case problems.SavesNoTime(because, suggestion):
-            start = "Start the loop with `atoll run`, and write"
-            start = start if to.started_by == "python" else "In the command, write"
+            start = "In the command, write"
+            if to.started_by == "python":
+                start = "Start the loop with `atoll run`, and write"
             fix = suggestion or f"{start} its batch size or its length as a placeholder"
             return (
                 f"no time would be saved: each site would do all of the work, because {because}. "
@@ -147,6 +150,7 @@ def explain(problem: problems.Problem, to: Audience) -> str:
 
 
 def _set_data(value: str, to: Audience) -> str:
+    """How to give the setting `data` this value."""
     setting = f'data = "{value}" under [run]'
     return to.choose(
         up=f"add `--data {value}` (in a run file: {setting})",
@@ -155,6 +159,7 @@ def _set_data(value: str, to: Audience) -> str:
 
 
 def _allow_duplicate_work(to: Audience) -> str:
+    """How to let the sites train even though they repeat each other's work."""
     setting = "allow_duplicate_work = true under [run]"
     return "To go on regardless, " + to.choose(
         up=f"add --allow-duplicate-work (in a run file: {setting})",
@@ -163,6 +168,7 @@ def _allow_duplicate_work(to: Audience) -> str:
 
 
 def _remove(site: str, to: Audience) -> str:
+    """How to remove a site from the run."""
     return to.choose(up=f"{to.repeat} without {site}", by_hand=f"atoll remove {to.run} {site}")
 
 

@@ -1,12 +1,16 @@
-"""How a site's process has ended. It tells its supervisor, which decides what follows.
+"""How a site's training process has ended, as it reports to its supervisor.
 
-outcome     the script's last lines    the supervisor (`launcher/node/endings.py`)
-RunEnded    run                        exits with 0, or with 2 if those lines fail
-PartDone    run                        the same
-SentHome    don't run                  exits with 2, which no scheduler restarts
-Refused     don't run                  exits with 2
-Preempted   don't run                  exits with 75, if it was told to stop too
-Crashed                                starts the command again. So it does without an outcome
+The *supervisor* is the process that started the site's command, and decides whether to restart it
+(`launcher/node/endings.py`). An exit code would say too little, so the process reports one of these
+types. (How the whole run has ended is in `states.py`.)
+
+    outcome     the script's code after training   the supervisor
+    RunEnded    runs                               exits with 0, or with 2 if that code fails
+    PartDone    runs                               exits with 0, or with 2 if that code fails
+    SentHome    doesn't run                        exits with 2, which no scheduler restarts
+    Refused     doesn't run                        exits with 2
+    Preempted   doesn't run                        exits with 75, if it was told to stop too
+    Crashed                                        restarts the command, as when nothing is reported
 """
 
 from __future__ import annotations
@@ -25,20 +29,24 @@ class RunEnded:
 
 @dataclass(frozen=True, slots=True)
 class PartDone:
-    """The loop has ended by itself, after so many steps."""
+    """The site's training loop has ended by itself, after `steps` steps."""
 
     steps: int
     is_certain: bool = True
-    """False if the process is only exiting. A script may catch an error, and exit."""
+    """False if this is only inferred from the process exiting: a script may also catch an error and
+    then exit."""
     ends_run: bool = True
-    """False in a run that was started by hand with a length of its own. It waits for more sites."""
+    """Whether the run ends when all sites' loops have. False in a run that was started by hand with
+    a length of its own, which waits for more sites."""
     position: str = ""
-    """See `Crashed`, in case an error was the cause after all."""
+    """Where the loop stopped (`position_of`), in case an error was the cause after all."""
 
 
 @dataclass(frozen=True, slots=True)
 class SentHome:
-    """The run is suspended, or has stopped this site because its work doesn't count."""
+    """The run has told the site to exit: the run is suspended, or the site's work isn't getting
+    merged.
+    """
 
     why: str
     encoded_problem: str = ""
@@ -47,7 +55,7 @@ class SentHome:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A mistake that a restart won't cure."""
+    """The site can't take part, because of a mistake that a restart won't fix."""
 
     why: str
     encoded_problem: str = ""
@@ -64,19 +72,24 @@ class Crashed:
     """The process has failed, and a restart may help."""
 
     position: str = ""
-    """Where its loop has failed by itself; empty if something else was the cause."""
+    """The step at which the loop raised an error (`position_of`); empty if something else was the
+    cause."""
     why: str = ""
     is_outage: bool = False
-    """Whether it couldn't reach the run, which says nothing about the command."""
+    """Whether the process couldn't reach the run, which isn't the command's fault."""
     is_hung: bool = False
-    """Whether the run has stopped it for taking no steps. Its loop may never notice."""
+    """Whether the run has stopped the site for taking no steps. Its loop may never notice."""
 
 
 SiteOutcome = RunEnded | PartDone | SentHome | Refused | Preempted | Crashed
 
 
 def outcome_of(reason: Reason, failed: bool, may_restart: bool = False) -> SiteOutcome | None:
-    """What follows if a learner's core has stopped for this reason. None if its loop has left."""
+    """The outcome for a `LearnerCore` that has stopped for this reason.
+
+    None if the learner left without an error before the run ended: then only the training loop
+    knows why. With `may_restart`, other failures count as crashes instead of refusals.
+    """
     if not failed:
         return RunEnded() if reason.code == ENDED else None
     if reason.code in (SUSPENDED, STALLED):
@@ -87,10 +100,12 @@ def outcome_of(reason: Reason, failed: bool, may_restart: bool = False) -> SiteO
 
 
 def position_of(plan: Plan | None, own_steps: int, run_step: int) -> str:
-    """Where a loop is, in such a way that two crashes at one position have the same cause.
+    """Describe the step that a loop has reached. If two crashes have the same position, the
+    supervisor assumes the same cause and stops restarting.
 
-    A trainer goes on from where the run is. A plain loop starts from its beginning, or from its own
-    checkpoint, and then has fewer steps to go.
+    A restarted trainer goes on from the run's progress, so its position is `run_step`. A loop that
+    runs to its own end restarts from its beginning or its own checkpoint, so its position is its
+    own step. The result is empty before the first step.
     """
     if not own_steps:
         return ""
@@ -101,7 +116,9 @@ def position_of(plan: Plan | None, own_steps: int, run_step: int) -> str:
 
 
 def decisive(outcomes: Iterable[SiteOutcome]) -> SiteOutcome | None:
-    """The outcome that counts if a site's processes report several. Of equal ones, the first."""
+    """The outcome that counts if a site's processes report several: the lowest rank, and among
+    equal ranks the first.
+    """
 
     def rank(outcome: SiteOutcome) -> int:
         match outcome:
@@ -111,8 +128,8 @@ def decisive(outcomes: Iterable[SiteOutcome]) -> SiteOutcome | None:
                 return 1
             case RunEnded():
                 return 2
-            case PartDone(is_certain=True):  # the others can only have failed in their last lines
-                return 3
+            case PartDone(is_certain=True):
+                return 3  # above a crash, which can then only have happened after training
             case Crashed():
                 return 4 if outcome.why or outcome.position else 5
             case PartDone():

@@ -1,8 +1,9 @@
-"""The problems whose advice depends on how the run was started, each as a type with its facts.
+"""Errors as facts without text: one dataclass for each problem whose advice depends on the reader.
 
 A user of `atoll up` fixes a run by changing that command and repeating it. Someone who started the
 run by hand edits the run file and restarts the syncer. The code that finds a problem doesn't know
-which of them will read about it, so it only records the facts, and `explain.py` words them:
+which of them will read about it, so it only records the facts. `explain.py` writes the message
+later. (A decision's `Reason` may carry a problem, and `troubles.py` lists a site's lesser faults.)
 
     found by             carried in                               worded by
     the syncer's core    `Reason`, then `News`                    the learner's driver
@@ -82,18 +83,18 @@ class SitesMissing:
     labels: tuple[str, ...]
     """How to show each site, such as its name with the time at which it went missing."""
     can_remove: bool
-    """Whether other sites are left, so that the run could go on without these."""
+    """Whether other sites are left, so that the run could go on without the missing sites."""
 
 
 @dataclass(frozen=True, slots=True)
 class SitesAwaited:
-    """No site adds to the model until these arrive. Otherwise the run is suspended in `left_s`."""
+    """The run can't advance until these sites arrive. After `left_s` it is suspended."""
 
     sites: tuple[str, ...]
     left_s: float
     is_merging_paused: bool
     can_remove: bool
-    """Whether the run could go on without the first of them."""
+    """Whether the run could go on without `sites[0]`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +202,7 @@ Problem = (
 
 _TYPES = {kind.__name__: kind for kind in get_args(Problem)}
 LARGEST_FACT = 1e18
+"""`decode` rejects a problem with a larger number in any field."""
 
 
 def encode(problem: Problem | None) -> str:

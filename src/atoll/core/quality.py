@@ -1,9 +1,13 @@
-"""What to expect of a short run's model, by our studies with small models (docs/results.md).
+"""Warns if a run is too short to give a good model, based on our experiments with small models.
 
-A run needs enough steps at each site, and enough rounds. A trial is *good* if its worst fine-tune
-kept 90% of one machine's gain, or its worst new model ended within 5% of data-parallel training's
-loss. A run is told nothing if it has the steps and the rounds of a good trial with as many sites.
-Otherwise it gets the figures of the nearest trial that wasn't good.
+A run needs enough steps at each site, and enough rounds of merging. `TRIALS` lists what we measured
+(docs/results.md). A trial is *good* if its worst fine-tune kept 90% of the improvement that one
+machine gets, or its worst new model ended within 5% of data-parallel training's loss.
+
+`is_short` is true if a run has fewer steps or rounds than every good trial with as many sites.
+`outlook` then quotes the nearest bad trial. For example, a fine-tune with 30 steps and 6 rounds at
+each of two sites is told that ours kept 63 to 125% of the gain, and stayed above 90% with 60 steps.
+`atoll plan`, the sites' start-up summary and the run's status show this warning.
 """
 
 from __future__ import annotations
@@ -12,29 +16,38 @@ from collections.abc import Sequence
 from math import fsum, log
 from typing import NamedTuple
 
-LEAST_GAIN, MOST_ABOVE = 90, 5
+LEAST_GAIN = 90
+"""A good fine-tune keeps at least this percentage of one machine's gain."""
+MOST_EXCESS_LOSS = 5
+"""A good new model's loss is at most this many percent above that of data-parallel training."""
 LAST_ROUND = 1
 """A run ends with one more round than its steps would have."""
-NEARLY = 0.8
-"""A run's rounds vary by a fifth with the timing of its steps."""
+TOLERANCE = 0.8
+"""A run matches a trial if it has this share of the trial's steps and rounds, because the number
+of rounds varies by a fifth with the timing of the steps."""
 
 
 class Extent(NamedTuple):
-    """How much a run trains and merges."""
+    """The size of a run: its sites, steps and rounds."""
 
     is_new_model: bool = False
+    """True for training from random weights, and false for a fine-tune."""
     num_sites: int = 0
     steps: int = 0
-    """Of one site."""
+    """The optimizer steps at each site."""
     rounds: int = 0
+    """How often each fragment is merged."""
 
     def has_steps_of(self, other: Extent) -> bool:
-        return self.steps >= NEARLY * other.steps
+        """Whether this run has about as many steps as `other`, or more."""
+        return self.steps >= TOLERANCE * other.steps
 
     def covers(self, other: Extent) -> bool:
-        return self.has_steps_of(other) and self.rounds >= NEARLY * other.rounds
+        """Whether this run has about as many steps and rounds as `other`, or more."""
+        return self.has_steps_of(other) and self.rounds >= TOLERANCE * other.rounds
 
     def distance_to(self, other: Extent) -> float:
+        """How much the steps and the rounds differ from those of `other`, on a log scale."""
         pairs = (self.steps, other.steps), (self.rounds, other.rounds)
         return fsum(abs(log(max(1, own) / others)) for own, others in pairs)
 
@@ -43,16 +56,20 @@ UNKNOWN = Extent()
 
 
 class Trial(NamedTuple):
-    """A study's runs of one extent."""
+    """The results of our experiments with runs of one size.
+
+    `low` and `high` are the range of the results, in percent. For a fine-tune that is the part of
+    one machine's gain that it kept. For a new model it is how far its loss ended above
+    data-parallel training's.
+    """
 
     extent: Extent
     low: int
     high: int
-    """In percent: of one machine's gain, or for a new model above data-parallel training's loss."""
 
     @property
     def is_good(self) -> bool:
-        return self.high <= MOST_ABOVE if self.extent.is_new_model else self.low >= LEAST_GAIN
+        return self.high <= MOST_EXCESS_LOSS if self.extent.is_new_model else self.low >= LEAST_GAIN
 
     def __str__(self) -> str:
         is_new_model, num_sites, steps, rounds = self.extent
@@ -64,6 +81,7 @@ class Trial(NamedTuple):
 
 
 TRIALS = (
+    # The columns: is a new model, sites, steps, rounds, lowest result, highest result.
     Trial(Extent(False, 2, 15, 3), 35, 44),
     Trial(Extent(False, 2, 30, 6), 63, 125),
     Trial(Extent(False, 2, 60, 11), 94, 108),
@@ -115,44 +133,49 @@ TRIALS = (
     Trial(Extent(True, 8, 8000, 171), 5, 5),
     Trial(Extent(True, 8, 8000, 746), 3, 3),
 )
-"""From `python studies/trials.py`."""
+"""Printed by `python studies/trials.py`."""
 ROUND_TRIALS = {4: 1.5, 12: 1.7, 48: 4.7}
-"""From there too. For the steps in a round: the percent by which the typical new model at eight
-sites ended above data-parallel training's loss."""
+"""Maps the steps per round to the percent by which a typical new model at eight sites ended above
+data-parallel training's loss. Also from `studies/trials.py`."""
 
 
 def is_short(run: Extent, trials: Sequence[Trial] = TRIALS) -> bool:
     """Whether a run of several sites has fewer steps or rounds than every good trial."""
-    comparable = _comparable(run, trials)
-    return bool(comparable) and not any(map(run.covers, _enough(comparable)))
+    comparable = _comparable_trials(run, trials)
+    return bool(comparable) and not any(map(run.covers, _sufficient_extents(comparable)))
 
 
 def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
     """What to expect of a short run, and what would help."""
-    trials = _comparable(run, trials)
-    bad, enough = [trial for trial in trials if not trial.is_good], _enough(trials)
+    trials = _comparable_trials(run, trials)
+    bad = [trial for trial in trials if not trial.is_good]
+    enough = _sufficient_extents(trials)
     nearest = min(bad or trials, key=lambda trial: run.distance_to(trial.extent))
-    if any(map(run.has_steps_of, enough)):
+    if any(map(run.has_steps_of, enough)):  # so only rounds are lacking
         fix = "More steps would help, or faster links and more cores for the syncer"
         return f"this run's sites merge seldom. {nearest}. {fix}"
-    goal = f"within {MOST_ABOVE}%" if run.is_new_model else f"above {LEAST_GAIN}%"
+    goal = f"within {MOST_EXCESS_LOSS}%" if run.is_new_model else f"above {LEAST_GAIN}%"
     longer = f". With {min(enough).steps:,} steps, they stayed {goal}" if enough and bad else ""
     fix = "More steps or fewer sites would help"
     return f"this run is short for {run.num_sites} sites. {nearest}{longer}. {fix}"
 
 
-def _enough(trials: Sequence[Trial]) -> list[Extent]:
-    """The good trials. One was only lucky if a trial with as many steps and rounds was bad."""
+def _sufficient_extents(trials: Sequence[Trial]) -> list[Extent]:
+    """The sizes of the good trials. A good trial is left out as mere luck if a bad trial had as
+    many steps and rounds.
+    """
     bad = [trial.extent for trial in trials if not trial.is_good]
     good = [trial.extent for trial in trials if trial.is_good]
     return [extent for extent in good if not any(other.covers(extent) for other in bad)]
 
 
-def _comparable(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
-    """Those with the run's number of sites, or else with the next higher one, or the highest."""
+def _comparable_trials(run: Extent, trials: Sequence[Trial]) -> list[Trial]:
+    """The trials with the run's kind of model and its number of sites. If we have no trials with
+    that number, use the next higher number, or else the highest.
+    """
     alike = [trial for trial in trials if trial.extent.is_new_model == run.is_new_model]
-    numbers = [trial.extent.num_sites for trial in alike]
-    if run.num_sites < 2 or not numbers:
+    site_counts = [trial.extent.num_sites for trial in alike]
+    if run.num_sites < 2 or not site_counts:
         return []
-    chosen = min((M for M in numbers if run.num_sites <= M), default=max(numbers))
+    chosen = min((M for M in site_counts if run.num_sites <= M), default=max(site_counts))
     return [trial for trial in alike if trial.extent.num_sites == chosen]

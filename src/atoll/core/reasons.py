@@ -1,4 +1,8 @@
-"""Why something was decided: a code for programs, a sentence for people.
+"""Why a core made a decision: a code for programs, and a sentence for people.
+
+Every effect has a `Reason`, whether it is routine ("called", "merged") or an error. An error whose
+advice depends on the reader also carries its facts, as a `Problem` (`problems.py`). The codes that
+several packages branch on are defined here.
 
 Reasons are compared by code only, because the numbers in a sentence may differ in a replay.
 """
@@ -11,24 +15,28 @@ from atoll.core import problems
 from atoll.core.explain import BY_HAND, Audience, explain
 
 ENDED = "ended"
-REPLACED = "replaced"
-LIFE_OVER = "life_over"
-"""Why a learner no longer takes part. `ENDED`: the run has ended. `REPLACED`: a newer process has
-taken its name. `LIFE_OVER`: the syncer ended its life while it was still training, and it may ask
-for a new one.
-"""
+"""The run has ended."""
 
 SUSPENDED = "suspended"
-"""The run has sent its sites home, and goes on when they are started again (`method/ending.py`)."""
+"""The run has told its sites to exit, and goes on when they are restarted (`method/ending.py`)."""
 
-STALLED, HUNG = "stalled", "hung"
-"""A site's work doesn't count (`method/stalls.py`). A restart may only cure the second."""
+REPLACED = "replaced"
+"""A newer process has joined under this learner's name."""
+
+LIFE_OVER = "life_over"
+"""The syncer has dropped a learner that is still training. The learner may ask to join again."""
+
+STALLED = "stalled"
+"""The run has stopped a site because its work isn't getting merged (`method/stalls.py`)."""
+
+HUNG = "hung"
+"""The run has stopped a site that used to work but takes no more steps. A restart may fix that."""
 
 NO_LENGTH_YET = "no_length_yet"
-"""A guest has to wait until a trusted site has given the run a length."""
+"""A guest (an untrusted site) has to wait until a trusted site has given the run a length."""
 
 OLD_COPY = "old_copy"
-"""The syncer lacks versions that the learner has seen."""
+"""The learner has seen versions that the syncer lacks, so one has an old copy of the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +55,7 @@ class Reason:
 
     @property
     def problem(self) -> problems.Problem | None:
-        """The problem that this reason was made of, if any."""
+        """The facts behind this reason, if it was made by `Reason.of`."""
         return problems.decode(self.encoded_problem)
 
     def worded_for(self, audience: Audience) -> Reason:

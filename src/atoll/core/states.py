@@ -1,6 +1,8 @@
-"""The states of a run and of its learners, which all three programs use.
+"""The phases of a run, the ways in which it can end, and the states of its learners.
 
-`method/phases.py` explains the phases, and `method/roster.py` the states of a learner.
+The syncer, the learners and the launcher all use these names. `method/phases.py` explains the
+phases, and `method/roster.py` the states of a learner. This file is about the run as the syncer
+sees it; how a single site's process has ended is in `outcomes.py`.
 """
 
 from __future__ import annotations
@@ -12,15 +14,16 @@ INITIAL, TRAINING, FINISHING = "initialising", "training", "finishing"
 """The phases of a run that hasn't ended. `reasons.py` has `ENDED` and `SUSPENDED`."""
 
 LIVE, BUSY, AWAY, LEFT = "live", "busy", "away", "left"
-"""The states of a learner."""
+"""The states of a learner: training; connected but not stepping; disconnected or silent; gone."""
 
 GAVE_UP = "its command has failed for good"
 RETIRED = "it was retired"
-"""Why a site has left the run, for people."""
+"""Texts for why a site has left the run: it kept failing, or the user removed it."""
 
 Cause = Literal["trained", "nobody_left", "stopped", "site_missing", "stalled"]
 """Why a run begins to end. `workload/verdict.py` has a table."""
 Outcome = Literal["complete", "incomplete", "suspended"]
+"""Whether enough training was merged. If not, a suspended run goes on when its sites restart."""
 
 
 @dataclass(frozen=True, slots=True)

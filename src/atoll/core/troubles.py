@@ -1,4 +1,10 @@
-"""What can go wrong with a site during a run, and the message for each trouble."""
+"""What can be wrong with one site while the run goes on, and the message for each case.
+
+A *trouble* is a code such as `LOSSY` that lasts until its cause is gone. `syncer/causes.py` finds
+the current troubles, and the run's status shows them as "degraded". In contrast, a `Reason`
+explains a single decision. `problem_at` wraps a trouble in a `Problem`, so that `explain.py` can
+word it like any other error.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +15,29 @@ from atoll.core.explain import BY_HAND, explain
 from atoll.core.reasons import OLD_COPY
 from atoll.core.wording import enumerated
 
+DISPUTED = "disputed"
+"""Several sites claim the same name."""
+OUTLIER = "outlier"
+"""A site's pseudo-gradients are very different from the other sites'."""
 MISCOUNTED = "miscounted"
-DISPUTED, OUTLIER, UNSENT, LOSSY = "disputed", "outlier", "unsent", "lossy"
-UNMERGED, MISSING, ANOTHER_MODEL = "unmerged", "missing", "another_model"
-TOO_SLOW, ALL_MISSING = "too_slow", "all_missing"
+"""The syncer refuses a site's uploads because of the token counts that they claim."""
+ANOTHER_MODEL = "another_model"
+"""A site can't join, because its model isn't the run's."""
+UNSENT = "unsent"
+"""A site's transfers are stuck."""
+LOSSY = "lossy"
+"""A site's link loses many packets."""
+TOO_SLOW = "too_slow"
+"""A site's link is so slow that rounds don't wait for it."""
+UNMERGED = "unmerged"
+"""Little of a site's work is merged, and no trouble with its link explains that."""
+MISSING = "missing"
+"""Some expected sites aren't connected."""
+ALL_MISSING = "all_missing"
+"""All sites are missing."""
 
 SMALL_MTU = "a tunnel or VPN with a smaller MTU: try `ip link set dev DEVICE mtu 1280`"
-CAUSES = {
+MESSAGES = {
     OLD_COPY: "{who} saw versions that this syncer doesn't have, so one of the two has an old copy "
     "of the run. If it is the syncer, start it from the other copy. If the syncer's copy is the "
     "one to keep, such as a restored backup, restart {who}",
@@ -34,19 +56,23 @@ CAUSES = {
     "Give it a faster link, or stop it",
     UNMERGED: "little of the recent training of {who} has reached the model. See its log",
 }
-"""The message for each cause code whose advice is the same for every audience."""
-TOLD = (UNSENT, LOSSY)
-"""Problems that only the learner itself can see. It reports them to the syncer."""
+"""The message for each trouble whose advice is the same for every audience. `{who}` becomes the
+sites' labels."""
+REPORTED_BY_LEARNER = (UNSENT, LOSSY)
+"""Troubles that only the learner itself can see. It reports them to the syncer."""
 
 
 def problem_at(code: str, sites: Mapping[str, str] | Sequence[str]) -> problems.Problem:
-    """The problem for a cause at these sites. If `sites` is a mapping, its values are shown."""
+    """The problem for the trouble `code` at these sites.
+
+    `sites` lists their names, or maps each name to a label with details for the message.
+    """
     labels = tuple(sites.values() if isinstance(sites, Mapping) else sites)
     if code in (MISSING, ALL_MISSING):
         return problems.SitesMissing(tuple(sites), labels, can_remove=code == MISSING)
-    return problems.SameForAll(CAUSES[code].format(who=enumerated(labels)))
+    return problems.SameForAll(MESSAGES[code].format(who=enumerated(labels)))
 
 
 def sentence(code: str, sites: Mapping[str, str] | Sequence[str]) -> str:
-    """The message of `problem_at`, for a run that was started by hand."""
+    """The message for the trouble `code` at these sites, worded for a run started by hand."""
     return explain(problem_at(code, sites), BY_HAND)

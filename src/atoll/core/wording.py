@@ -1,21 +1,24 @@
-"""Formats lists of names, durations and speeds for messages."""
+"""Formats lists of names, durations and speeds, so that they look the same in every message.
+
+These are only building blocks. Whole messages are in `explain.py` and `troubles.py`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-NAMED = 5
+MOST_NAMES = 5
 """A sentence names at most this many sites."""
 
 
 def enumerated(names: Sequence[str]) -> str:
-    """The first few names, and how many more there are."""
-    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-    return ", ".join(names[:NAMED]) + more
+    """The first few names and how many more there are, as in "a, b, c, d, e and 2 more"."""
+    more = f" and {len(names) - MOST_NAMES} more" if len(names) > MOST_NAMES else ""
+    return ", ".join(names[:MOST_NAMES]) + more
 
 
 def duration(seconds: float) -> str:
-    """A duration in whole seconds or minutes."""
+    """A duration in whole seconds or minutes, as in "90 s" or "12 min"."""
     return f"{seconds / 60:.0f} min" if seconds >= 100 else f"{seconds:.0f} s"
 
 

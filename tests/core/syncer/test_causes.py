@@ -15,7 +15,7 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, LIVE
 from atoll.core.syncer.causes import causes_of
 from atoll.core.syncer.state import SyncerState, new_state
-from atoll.core.troubles import ANOTHER_MODEL, CAUSES, LOSSY, UNSENT
+from atoll.core.troubles import ANOTHER_MODEL, LOSSY, MESSAGES, UNSENT
 from atoll.core.workload.state import Missing
 
 H = 8
@@ -94,7 +94,7 @@ def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
     member = state.roster.members["b"]
     member.said = replace(member.said, troubles=(code,))
     found = causes(state, behind="b")
-    words = CAUSES[code].format(who="b")
+    words = MESSAGES[code].format(who="b")
     assert words in found["degraded"]
     assert code != UNSENT or found["degraded"] == words, (
         "only the cause is reported, not its effect"

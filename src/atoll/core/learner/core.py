@@ -63,7 +63,7 @@ from atoll.core.method.weights import BEYOND_TIME_S
 from atoll.core.reasons import ENDED, LIFE_OVER, OLD_COPY, REPLACED, Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import FINISHING, INITIAL
-from atoll.core.troubles import TOLD, sentence
+from atoll.core.troubles import REPORTED_BY_LEARNER, sentence
 
 RESEND_INITIAL_S = 120.0
 """If the syncer still asks for the initial weights this long after they were sent, resend them."""
@@ -382,7 +382,7 @@ class LearnerCore:
 
     def _trouble(self, event: ev.Trouble) -> None:
         """Log a link trouble when it appears and when it clears. Reports list it meanwhile."""
-        if event.code not in TOLD:
+        if event.code not in REPORTED_BY_LEARNER:
             self._refuse("malformed", f"unknown trouble code {event.code!r}")
             return
         known, text = self.state.troubles, sentence(event.code, [self.state.name])
