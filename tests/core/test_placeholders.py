@@ -41,10 +41,16 @@ def test_other_braces_are_the_commands_own(word: str) -> None:
     [
         ("{batch:3}", "can't be divided among 2"),
         ("{length:1}", "can't be divided among 2"),
-        ("{batch:2} {batch:4}", "several marks"),
+        ("{batch:2} {batch:4}", "several placeholders"),
         ("--steps 500 --log_every {length:50} warmup={length:9}", "only on --log_every"),
-        *((wrong, "isn't a mark") for wrong in ("{batch}", "{batch=4}", "{batch: 4}", "{batch:0}")),
-        *((wrong, "isn't a mark") for wrong in ("{length:1.5}", "{lenght:9}", "{steps:100}")),
+        *(
+            (wrong, "isn't a placeholder")
+            for wrong in ("{batch}", "{batch=4}", "{batch: 4}", "{batch:0}")
+        ),
+        *(
+            (wrong, "isn't a placeholder")
+            for wrong in ("{length:1.5}", "{lenght:9}", "{steps:100}")
+        ),
     ],
 )
 def test_mistakes(command: str, error: str) -> None:

@@ -1,17 +1,21 @@
-"""A `Job` states facts about a training. An `Assignment` says what one site of a run does with it.
+"""A `Job` describes the user's training. An `Assignment` says what one site of a run does with it.
 
-`assign` leads from the first to the second, for every way of joining a run. It only knows the job
-and the run's settings, so the same facts always give the same training. For a config with batches
-of 8, an accumulation of 4 and 100 steps:
+A *job* is the training as one machine would run it without Atoll. `assign` computes a site's
+assignment from the job and the run's settings alone, so every way of joining a run gives the same
+training. It divides the gradient accumulation among the sites where it can. For a config with
+batches of 8, an accumulation of 4 and 100 steps:
 
-    sites   accumulation   rows in a step   steps, if this site had to do them all
-    1       4              32               100
-    2       2              16               200
-    3       2              16               200     3 doesn't divide 4
-    4       1              8                400
+    sites   accumulation   samples in a step   steps, if this site had to do them all
+    1       4              32                  100
+    2       2              16                  200
+    3       2              16                  200     3 doesn't divide 4
+    4       1              8                   400
+
+That works for a *trainer*, which Atoll can reconfigure and stop. A plain *loop* runs to its own end
+(`Job.ends_itself`), so each site trains on a slice of every batch instead.
 
 The syncer adds what changes while the run goes on: the factor for the learning rate
-(`workload/learning_rate.py`), a loop's slice (`workload/slices.py`), and the rows
+(`workload/learning_rate.py`), a loop's slice (`workload/slices.py`), and which samples a site reads
 (`workload/leases.py`).
 """
 
@@ -27,53 +31,55 @@ from atoll.core.settings import LARGEST_BUDGET, Training
 
 T = TypeVar("T")
 MIN_SLICE_SAMPLES = 2
-"""With one row, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
+"""With one sample, a script's `squeeze` loses the batch, and a contrastive loss is 0."""
 
 BatchRule = Literal[
-    "divided",
-    "sliced",
-    "marked",
-    "shortened",
-    "alone",
-    "turned_off",
-    "reinforcement",
-    "offloaded",
-    "fixed",
-    "no_divisor",
-    "own_length",
-    "guest",
-    "no_loader",
-    "too_small",
+    # How the work is divided:
+    "divided",  # the accumulation is divided
+    "sliced",  # the site trains on a slice of every batch
+    "marked",  # a `{batch:N}` placeholder has divided the batch
+    "shortened",  # a `{length:N}` placeholder has divided a loop's length
+    # Or why the batch stays whole:
+    "alone",  # the run has one site
+    "turned_off",  # by `divide_batch = false`
+    "reinforcement",  # reinforcement learning keeps its batch
+    "offloaded",  # see `Job.is_offloaded`
+    "fixed",  # see `Job.has_fixed_accumulation`
+    "no_divisor",  # the accumulation can't be divided evenly
+    "own_length",  # the user has given the run a length, so the run stops the loop
+    "guest",  # the site is untrusted
+    "no_loader",  # the loop has no loader whose batches Atoll can slice
+    "too_small",  # the batch is too small for two slices
 ]
-"""The first three make a batch smaller, and with `shortened`, a mark has divided a loop's length.
-The others are reasons for leaving the batch whole."""
+"""What happens to a site's batch. The values are stored in the run's log."""
 PLACEHOLDER_RULES: tuple[BatchRule, ...] = ("marked", "shortened")
 
 
 @dataclass(frozen=True, slots=True)
 class Data:
-    """What a training reads. `atoll.data_of` fills this in from a `DataLoader`. 0 means unknown."""
+    """A job's training data. `atoll.data_of` fills this in from a `DataLoader`. 0 means unknown."""
 
     batch_size: int = 0
-    """The rows in a batch of one process. For a stream, this may count tokens instead."""
+    """The samples in a batch of one process. For a stream, this may count tokens instead."""
     num_batches: int = 0
     """The batches that one process reads in an epoch."""
     num_rows: int = 0
-    """The size of the data set."""
+    """The number of samples in the dataset."""
     order: Literal["unknown", "indexed", "stream", "begun_stream"] = "unknown"
-    """`indexed` if a sampler chooses the rows of each batch, so that the run can deal its batches.
-    A `stream` can only be read row after row. If a loop is already reading it, it is a
+    """`indexed` if a sampler chooses the samples of each batch, so that the run can distribute the
+    batches. A `stream` can only be read in order. If a loop is already reading the stream, it is a
     `begun_stream`, which can't be divided."""
     digest: str = ""
-    """Of the size and a few rows. Empty for a stream, and for rows that Atoll can't read."""
+    """A hash of the dataset's size and a few samples. Empty for a stream, and for samples that
+    Atoll can't read."""
     is_stable: bool = True
-    """False if reading those rows again gave another digest, as with some augmentations."""
+    """False if reading those samples again gave another digest, as with some augmentations."""
     source: str = ""
     """A digest of how the command names its data. `atoll up` and `atoll run` fill it in."""
 
     def samples_in_batch(self, replicas: int) -> float:
-        """How many of its rows one batch of all processes uses up. That is only a mean if the
-        sampler packs or repeats rows.
+        """How many samples one batch of all `replicas` processes uses up. If the sampler packs or
+        repeats samples, this is the mean over an epoch.
         """
         stated = max(1, self.batch_size) * max(1, replicas)
         is_plain = abs(self.num_rows / stated - self.num_batches) < 1
@@ -85,38 +91,42 @@ class Job:
     """What a training would do on this machine without Atoll. Leave out what you don't know."""
 
     data: Data = Data()
-    """What it reads."""
+    """The training data."""
     accumulation: int = 1
     """The batches in one optimizer step."""
     steps: int = 0
-    """Its length in optimizer steps. Give either this or `epochs`."""
+    """The length in optimizer steps. Give either this or `epochs`."""
     epochs: float = 0.0
-    """Its length in passes over the data. This needs `data.num_batches`."""
+    """The length in epochs. This needs `data.num_batches`."""
     training: Training = "supervised"
-    """`reinforcement` if it trains on the model's own samples. That keeps its batch and rate."""
+    """`reinforcement` if the model trains on its own outputs. Atoll then leaves the batch and the
+    learning rate alone."""
     replicas: int = 0
     """How many of the site's processes read batches of their own. By default all do, apart from
     those in `SiteOptions.same_data`."""
     is_offloaded: bool = False
-    """Whether its optimizer runs on the CPU beside a GPU, so that more steps would cost much."""
+    """Whether the optimizer runs on the CPU while the model is on a GPU, which makes extra
+    optimizer steps expensive."""
     has_fixed_accumulation: bool = False
     """Whether the trainer can't be given another accumulation."""
     ends_itself: bool = False
     """Whether the loop has to run to its own end, and can't be stopped or made longer. Then `steps`
     may be an estimate, and the site trains on a slice of every batch."""
     least_rows: int = MIN_SLICE_SAMPLES
-    """The smallest such slice on which the model may train."""
+    """The fewest samples that such a slice may have."""
     learning_rate: float = 0.0
-    """The config's. By default, that of the optimizer."""
+    """The config's learning rate. By default, Atoll reads it from the optimizer."""
     clipping: float = 0.0
-    """The limit on the norm of the gradients; 0 if there is none. Atoll only compares it."""
+    """The limit on the norm of the gradients; 0 if there is none. Atoll only checks that it is the
+    same at all sites."""
     optimizer: Literal["unknown", "adam", "sgd"] = "unknown"
-    """Atoll looks at a torch optimizer itself. Name any other if you apply `Learner.scaled`."""
+    """The kind of optimizer. Atoll recognises torch optimizers itself. Set this for any other
+    optimizer if you apply `Learner.scaled`."""
     steps_done: int = 0
-    """The steps in the checkpoint from which it resumes. See `Site.join`."""
+    """The steps in the checkpoint from which the training resumes. See `Site.join`."""
 
     def steps_with(self, accumulation: int) -> int:
-        """Its length in steps with this accumulation, which divides its own."""
+        """The job's length in steps with another accumulation, which must divide the job's own."""
         if self.epochs:  # an epoch's last step may have fewer batches
             steps = math.ceil(self.epochs * math.ceil(self.data.num_batches / accumulation))
         else:
@@ -130,7 +140,7 @@ class Job:
 
     @property
     def total_steps(self) -> int:
-        """Its length in steps, however that is given; 0 if it has none."""
+        """The job's length in steps, whether given in steps or epochs; 0 if it has none."""
         return self.steps_with(self.accumulation)
 
 
@@ -141,13 +151,13 @@ class RunRules:
     num_sites: int = 1
     """How many sites the run began with."""
     divide_batch: bool = True
-    """The setting of that name."""
+    """The run file's `divide_batch` setting."""
     has_length: bool = False
     """Whether the user has given the run a length of its own, as with `--steps`."""
     is_guest: bool = False
-    """Whether this site is a guest."""
+    """Whether this site is a guest, which the run doesn't trust."""
     placeholders: Placeholders = NO_PLACEHOLDERS
-    """What this site's command has had divided. Its job has the divided numbers."""
+    """What placeholders have divided in this site's command. The job has the divided numbers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,16 +167,18 @@ class Assignment:
     accumulation: int = 1
     """The batches in one of this site's steps. The trainer has to use this in place of its own."""
     division: int = 1
-    """So many of this site's steps have the rows of one step of the job. The docs call it b."""
+    """This many of the site's steps have the samples of one step of the job. The docs call it b."""
     step_size: int = 0
-    """The rows in one of this site's steps, in all its processes; 0 if that is unknown."""
+    """The samples in one of this site's steps, in all its processes; 0 if that is unknown."""
     steps: int = 0
-    """The steps that it would take if no other site helped. The run usually ends sooner."""
+    """The steps that this site would take if no other site helped. The run usually ends sooner."""
     batch: BatchRule = "alone"
-    """`divided`, `sliced` or `marked`, or else why the batch stays whole."""
+    """How the work is divided (`divided`, `sliced`, or by a placeholder: `marked` and `shortened`),
+    or else why the batch stays whole."""
     reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
-    """How `Site.share` keeps the sites from reading the same rows: by an order of its own, by
-    batches that the run hands out, by every M-th row of a stream, or by a slice of every batch."""
+    """How `Site.share` keeps the sites from reading the same samples. `own`: each site has its own
+    order. `leased`: the run hands out batches. `interleaved`: each site takes every M-th sample of
+    a stream. `sliced`: each site takes a slice of every batch."""
     scales_rate: bool = True
     """Whether the run may scale the learning rate. It only does so for a fine-tune."""
     ends_itself: bool = False
@@ -176,42 +188,49 @@ class Assignment:
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
     batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
-    marked = run.placeholders.division
-    division = division_of(job.accumulation, run.num_sites // marked) if batch == "divided" else 1
-    accumulation = job.accumulation // division
-    reading: Literal["own", "leased", "interleaved", "sliced"] = "own"
-    # A loop that does all the work anyway may as well keep its own order.
-    is_part = batch in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
-    if batch == "sliced":
-        reading = "sliced"
-    elif job.data.order == "indexed" and job.data.num_rows and (is_part or not job.ends_itself):
-        reading = "leased"
-    elif job.data.order == "stream":
-        reading = "interleaved"
+    by_placeholder = run.placeholders.division
+    by_accumulation = 1
+    if batch == "divided":
+        by_accumulation = division_of(job.accumulation, run.num_sites // by_placeholder)
+    accumulation = job.accumulation // by_accumulation
+    # Scale the job's steps back up to what this site would need to do all of the work.
     steps = job.steps_with(accumulation)
     if job.ends_itself and batch in PLACEHOLDER_RULES:  # the job is only this site's part
         steps *= run.num_sites
     elif job.steps:
-        steps *= marked
-    # Without a size, steps count alike. That would be wrong for one whose batch is divided.
-    batch_size = job.data.batch_size or int(job.accumulation * marked > 1)
+        steps *= by_placeholder
+    # Steps of an unknown size all count the same. That would be wrong if the batch is divided, so
+    # then count a batch as one sample.
+    batch_size = job.data.batch_size or int(job.accumulation * by_placeholder > 1)
     return Assignment(
         accumulation=accumulation,
-        division=division * marked,
+        division=by_accumulation * by_placeholder,
         step_size=batch_size * max(1, job.replicas) * accumulation,
         steps=min(LARGEST_BUDGET, steps),
         batch=batch,
-        reading=reading,
+        reading=_reading(job, batch),
         scales_rate=job.training == "supervised",
         ends_itself=job.ends_itself and not run.has_length,
     )
 
 
+def _reading(job: Job, batch: BatchRule) -> Literal["own", "leased", "interleaved", "sliced"]:
+    """The value of `Assignment.reading` for a job with this batch rule."""
+    if batch == "sliced":
+        return "sliced"
+    # A loop that does all the work anyway may as well keep its own order.
+    is_partial_loop = batch in ("own_length", *PLACEHOLDER_RULES) and job.data.num_batches > 0
+    can_lease = job.data.order == "indexed" and job.data.num_rows != 0
+    if can_lease and (is_partial_loop or not job.ends_itself):
+        return "leased"
+    return "interleaved" if job.data.order == "stream" else "own"
+
+
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
-    if run.placeholders.division > 1:  # the accumulation may make up for the other sites
-        rest = replace(
-            run, num_sites=run.num_sites // run.placeholders.division, placeholders=NO_PLACEHOLDERS
-        )
+    if run.placeholders.division > 1:
+        # With 4 sites and a batch that a placeholder has halved, the accumulation is halved too.
+        num_sites = run.num_sites // run.placeholders.division
+        rest = replace(run, num_sites=num_sites, placeholders=NO_PLACEHOLDERS)
         return "divided" if _rule_for_trainer(job, rest) == "divided" else "marked"
     if run.num_sites == 1:
         return "alone"
@@ -243,18 +262,21 @@ def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
 
 
 class BatchSlice(NamedTuple):
-    """A site's part of every batch, from 0 to 1."""
+    """A site's part of every batch, as fractions: (0.5, 1.0) is the second half."""
 
     start: float = 0.0
     stop: float = 1.0
 
     @property
     def size(self) -> float:
-        """Its share of a batch."""
+        """The slice's share of a batch."""
         return self.stop - self.start
 
     def of(self, batch: Sequence[T], least_rows: int) -> Sequence[T]:
-        """Its rows. An even batch has even slices, because mixup pairs its rows."""
+        """The slice's samples in `batch`, but at least `least_rows` of them.
+
+        A batch of even size is split into slices of even size, because mixup pairs up its samples.
+        """
         num_pairs = len(batch) // 2
         start = 2 * round(self.start * num_pairs)
         stop = len(batch) if self.stop == 1 else 2 * round(self.stop * num_pairs)
@@ -268,10 +290,10 @@ WHOLE, NO_SLICE = BatchSlice(), BatchSlice(0.0, 0.0)
 
 
 class Stretch(NamedTuple):
-    """A seat's slice, from one position in the run's order of samples until the next stretch.
+    """The slice that a site trains on from `first_sample` on, until the next stretch begins.
 
-    The slice repeats every `period` samples. That is the batch size, or the smallest one if the
-    sites' batch sizes differ.
+    `first_sample` is a position in the order of samples that all sites share. The slice repeats
+    every `period` samples. That is the batch size, or the smallest batch size if the sites' differ.
     """
 
     first_sample: int

@@ -1,4 +1,7 @@
-"""Marks divide a command's numbers before the script computes anything from them.
+"""Fills in the placeholders `{batch:N}` and `{length:N}` in a training command, and suggests them.
+
+If Atoll can't divide a script's work from the inside, the user wraps a number in the command in a
+placeholder. The launcher divides that number before the script computes anything from it.
 
 `{batch:N}` becomes N / b, where b is the largest divisor of N up to the number of sites M.
 `{length:N}` becomes N * b / M, rounded up. With four sites:
@@ -8,7 +11,8 @@
     --steps {length:500} --warmup {length:50}     --steps 125 --warmup 13
     --batch {batch:2} --steps {length:500}        --batch 1 --steps 250
 
-The customary names of options below only word Atoll's suggestions and its errors.
+The patterns for common option names below are only used for suggestions and error messages. They
+never change a command.
 """
 
 from __future__ import annotations
@@ -22,12 +26,15 @@ from atoll.core.arithmetic import ceil_div
 from atoll.core.settings import SettingsError
 
 _BRACES = re.compile(r"(?<!\$)\{([A-Za-z_]+)([:= ][^{}]*)?\}")
+"""Anything like `{name}` or `{name:rest}`, except for the shell's `${name}`."""
 KINDS = ("batch", "length")
-MISTAKEN = ("steps", "epochs", "accumulation", "batch_size")
-"""Somebody who writes one of these with a number has meant a mark."""
-HOW = "write {batch:N} or {length:N}, with the whole number that one machine would use"
+MISTAKEN_KINDS = ("steps", "epochs", "accumulation", "batch_size")
+"""Somebody who writes `{steps:100}` or the like probably meant a placeholder."""
+HOW_TO_WRITE = "write {batch:N} or {length:N}, with the whole number that one machine would use"
 
 _OPTION = re.compile(r"[-+]*(?:\w+\.)*([\w-]+)")
+"""Captures an option's bare name: `max_steps` in `--train.max_steps`."""
+# Common names of options, by what they set.
 BATCH = re.compile(r".*accum.*|(global_|train_|per_device_train_|total_)?batch(_size)?|b|bs")
 STEPS = re.compile(r"((max|num|n|total|train|training)_)*(steps|iters|iterations)(_per_epoch)?")
 EPOCHS = re.compile(r"((max|num|n|total|train|training)_)*epochs")
@@ -36,22 +43,22 @@ INTERVAL = re.compile(r"(.*[-_])?(warmup|decay|cooldown|log|eval|save|checkpoint
 
 
 class Placeholders(NamedTuple):
-    """What the marks in a site's command have done. By default it has none."""
+    """What the placeholders in a site's command have changed. By default, nothing."""
 
     division: int = 1
-    """b, for its `{batch:}`."""
+    """The factor b by which `{batch:N}` has divided the batch."""
     batch: int = 0
-    """The number that this mark has become."""
+    """The number that `{batch:N}` has become; 0 without that placeholder."""
     is_shortened: bool = False
-    """Whether a `{length:}` has made its loop shorter."""
+    """Whether a `{length:N}` has made the loop shorter."""
 
     def to_text(self) -> str:
-        """For an environment variable."""
+        """These values as text, for an environment variable."""
         return ",".join(str(int(value)) for value in self)
 
     @classmethod
     def from_text(cls, text: str) -> Placeholders:
-        """Read what `to_text` wrote, if anything."""
+        """Read what `to_text` wrote. Empty text means no placeholders."""
         division, batch, is_shortened = map(int, (text or "1,0,0").split(","))
         return cls(division, batch, bool(is_shortened))
 
@@ -60,47 +67,50 @@ NO_PLACEHOLDERS = Placeholders()
 
 
 def division_of(number: int, num_sites: int) -> int:
-    """b: the largest divisor of a number that doesn't exceed the number of sites."""
+    """The factor b: the largest divisor of `number` that doesn't exceed the number of sites."""
     return max(b for b in range(1, num_sites + 1) if number % b == 0)
 
 
 def placeholders_in(command: str) -> list[tuple[str, int]]:
-    """Each mark's kind and number. Raises SettingsError for one that is written wrongly.
+    """The kind and the number of each placeholder. Raises SettingsError for a misspelled one.
 
-    Other braces are the command's own, as in `{epoch:02d}` or `{lr: 0.1}`.
+    Other braces belong to the command itself, as in `{epoch:02d}` or `{lr: 0.1}`.
     """
     found = []
     for match in _BRACES.finditer(command):
         name, rest = match[1], match[2] or ""
         has_number = re.fullmatch(":[1-9][0-9]{0,14}", rest)
-        is_near = name.lower() in MISTAKEN or difflib.get_close_matches(
-            name.lower(), KINDS, 1, 0.75
-        )
+        is_typo = bool(difflib.get_close_matches(name.lower(), KINDS, n=1, cutoff=0.75))
+        is_near = is_typo or name.lower() in MISTAKEN_KINDS
         is_format = re.fullmatch(r":0[0-9]+d?", rest)  # of a file's name, as in {batch:04d}
         if name in KINDS and has_number:
             found.append((name, int(rest[1:])))
         elif (name in KINDS and not is_format) or (is_near and has_number):
-            raise SettingsError(f"{match[0]} in the command isn't a mark: {HOW}")
+            raise SettingsError(f"{match[0]} in the command isn't a placeholder: {HOW_TO_WRITE}")
     if [kind for kind, _ in found].count("batch") > 1:
         raise SettingsError(
-            "the command has several marks {batch:N}, which would divide its batch several times: "
-            "keep one, if possible that of the accumulation"
+            "the command has several placeholders {batch:N}, which would divide its batch several "
+            "times: keep one, if possible that of the accumulation"
         )
     return found
 
 
 def _check_length_has_placeholder(command: str) -> None:
-    """A loop whose only marks are on intervals would do all of its work at every site."""
-    before = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
-    if before and all(INTERVAL.fullmatch(word) for word in before):
+    """Raise if `{length:N}` is only on intervals, such as the warm-up. Every site would then still
+    do all of the steps.
+    """
+    options = re.findall(r"([\w-]*)[ =]*\{length:[0-9]+\}", command)
+    if options and all(INTERVAL.fullmatch(option) for option in options):
         raise SettingsError(
-            f"{{length:N}} is only on {before[0]}, so the loop wouldn't get shorter: mark its "
+            f"{{length:N}} is only on {options[0]}, so the loop wouldn't get shorter: mark its "
             "number of steps or epochs too"
         )
 
 
 def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
-    """The command as each of so many sites runs it. Raises SettingsError."""
+    """The command that each site runs, and what its placeholders changed. Raises SettingsError if a
+    placeholder is misspelled or can't be divided.
+    """
     found = placeholders_in(command)
     batch = dict(found).get("batch", 0)
     division = division_of(batch, num_sites) if batch else 1
@@ -109,11 +119,12 @@ def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
         _check_length_has_placeholder(command)
     for kind, number in found:
         new = number // division if kind == "batch" else ceil_div(number * division, num_sites)
-        if new == number and (division == 1 < num_sites) and (kind == "batch" or number == 1):
+        cannot_shrink = new == number and (kind == "batch" or number == 1)
+        if cannot_shrink and division == 1 and num_sites > 1:
             other = "{length:N} on its number of steps" if kind == "batch" else "another number"
             raise SettingsError(
                 f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
-                f"without a mark, and mark {other} instead"
+                f"without a placeholder, and mark {other} instead"
             )
         is_shortened |= kind == "length" and new < number
         command = command.replace(f"{{{kind}:{number}}}", str(new))
@@ -124,21 +135,27 @@ def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
 
 
 class _Option(NamedTuple):
+    """An option in a command whose value is a whole number."""
+
     name: str
+    """The bare name in snake case, such as `max_steps`."""
     number: int
     written: str
-    """As in the command, up to its number."""
+    """The text before the number, such as `--train.max-steps=`."""
 
-    def marked(self, kind: str) -> str:
+    def with_placeholder(self, kind: str) -> str:
         return f"{self.written}{{{kind}:{self.number}}}"
 
 
 def _options_in(words: Sequence[str]) -> list[_Option]:
-    """Those that have a whole number. Of two with one name, the later counts."""
+    """The options with a whole number, as `--name 8` or `name=8`. If a name appears twice, the
+    later value counts.
+    """
     options = {}
     for before, word in zip(["", *words], words, strict=False):
         key, sign, value = word.rpartition("=")
-        key, sign = (key, sign) if sign else (before if before.startswith("-") else "", " ")
+        if not sign:  # the option's name may be the previous word
+            key, sign = before if before.startswith("-") else "", " "
         if value.isdecimal() and value.isascii() and (match := _OPTION.fullmatch(key)):
             name = match[1].replace("-", "_").lower()
             options[name] = _Option(name, int(value), key + sign)
@@ -146,14 +163,16 @@ def _options_in(words: Sequence[str]) -> list[_Option]:
 
 
 def _best_batch(options: Sequence[_Option], num_sites: int) -> _Option | None:
-    """The accumulation, unless the batch size can be divided further."""
+    """The best option for `{batch:N}`: the accumulation, unless the batch size can be divided
+    further. None if neither can be divided.
+    """
     batches = [option for option in options if BATCH.fullmatch(option.name) and option.number]
     batches.sort(key=lambda each: (division_of(each.number, num_sites), "accum" in each.name))
     return batches[-1] if batches and division_of(batches[-1].number, num_sites) > 1 else None
 
 
 def for_loop(words: Sequence[str], num_sites: int) -> str:
-    """What to write into the command of a loop that would otherwise save no time."""
+    """Suggest placeholders for the command of a plain loop that would otherwise save no time."""
     options = _options_in(words)
     long_enough = [option for option in options if option.number >= num_sites]
     steps = [option for option in long_enough if STEPS.fullmatch(option.name)]
@@ -165,17 +184,19 @@ def for_loop(words: Sequence[str], num_sites: int) -> str:
             "Mark its warm-up and its decay too"
         )
     # In a loop that counts epochs, a smaller batch only makes more steps.
-    marked = [batch.marked("batch")] if batch and steps else []
-    if not (batch and marked) or division_of(batch.number, num_sites) < num_sites:
+    suggested = [batch.with_placeholder("batch")] if batch and steps else []
+    if not (batch and suggested) or division_of(batch.number, num_sites) < num_sites:
         schedule = [option for option in long_enough if SCHEDULE.fullmatch(option.name)]
-        marked += [option.marked("length") for option in (*lengths, *schedule)]
-    return f"In the command, write {' '.join(marked)}"
+        suggested += [option.with_placeholder("length") for option in (*lengths, *schedule)]
+    return f"In the command, write {' '.join(suggested)}"
 
 
 def for_trainer(words: Sequence[str], batch_size: int) -> str:
-    """The same for a trainer that has too little accumulation."""
+    """Suggest `{batch:N}` on the batch size, for a trainer whose accumulation is too small to
+    divide among the sites.
+    """
     options = [option for option in _options_in(words) if option.number == batch_size]
     named = [each for each in options if BATCH.fullmatch(each.name) and "accum" not in each.name]
     if named:
-        return f"write {named[-1].marked('batch')}"
+        return f"write {named[-1].with_placeholder('batch')}"
     return f"give the command its batch size as {{batch:{batch_size}}}"

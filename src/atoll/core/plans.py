@@ -1,4 +1,10 @@
-"""What a site sends when it joins: its job, its assignment, and remarks for the screen."""
+"""`Plan`: what a site tells the syncer about its training when it joins.
+
+A plan combines the site's *job* (the user's training as one machine would run it) with its
+*assignment* (what this site does with the job in this run); see `job.py`. The syncer derives the
+run's length and the division of the data from the plans. They are stored in the run's log, so their
+fields must keep their names.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +17,15 @@ from atoll.core.job import Assignment, Data, Job, RunRules, assign
 
 @dataclass(frozen=True, slots=True)
 class Remarks:
-    """Things that are only shown to people (`changes.py`)."""
+    """Details of a plan that are only shown to people, never used for decisions."""
 
     guesses: str = ""
-    """What Atoll has guessed about an unedited loop, as settings of [job]."""
+    """What Atoll has guessed about a script that doesn't call Atoll, written as `[job]`
+    settings."""
     files: str = ""
     """What is special about the files that the site writes."""
     advice: str = ""
-    """Which marks its command should have (`marks.py`)."""
+    """Which placeholders the site's command should have (`placeholders.py`)."""
     rate_ceiling: float = 0.0
     """A copy of the site's learning-rate ceiling (`learner/scaled_steps.py`), so that the summary
     can show the peak learning rate; 0 if there is no ceiling."""
@@ -26,19 +33,19 @@ class Remarks:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Which data a site has. The syncer decides that (`workload/datasets.py`)."""
+    """The identity of a site's dataset, as the syncer has decided it (`workload/datasets.py`)."""
 
     id: str = ""
     """Equal at sites that have the same data."""
     declared_as: str = ""
     """Equal at sites whose commands don't name different data, even if their data differs."""
     is_verified: bool = False
-    """Whether a fingerprint or a setting shows what it is. Otherwise `id` is an assumption."""
+    """Whether a fingerprint of the data or a setting confirms `id`. Otherwise it is assumed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A site that calls `join` without a job has no plan."""
+    """A site's job and its assignment. A site that calls `join` without a job has no plan."""
 
     job: Job = field(default_factory=Job)
     assignment: Assignment = field(default_factory=Assignment)
@@ -52,12 +59,12 @@ class Plan:
         return cls(job, assign(job, RunRules(num_sites)))
 
     def to_record(self) -> dict[str, str]:
-        """The fields for the log."""
+        """This plan as fields of a record in the run's log."""
         return {"plan": json.dumps(asdict(self))}
 
     @classmethod
     def from_record(cls, record: Mapping[str, str]) -> Plan | None:
-        """Read what `to_record` wrote, if anything."""
+        """The plan that `to_record` wrote; None if the record has no plan."""
         if "plan" not in record:
             return None
         plain = json.loads(record["plan"])
@@ -71,11 +78,13 @@ NO_PLAN = Plan()
 
 
 def difference(jobs: Mapping[str, Job]) -> str:
-    """How some of these jobs differ, as in "the length is 3 epochs at a, but 2 epochs at b".
+    """How these jobs differ, as in "the length is 3 epochs at a, but 2 epochs at b". Empty if they
+    agree.
 
-    Each job's key is the words that follow its values: "at a", or "now" and "before".
+    Each key is the label that follows its job's values in the text, such as "at a" or "before".
     """
-    first_labels: dict[str, dict[str, str]] = {}  # for each setting, who first has each value
+    # Setting -> value -> the label of the first job with that value.
+    first_labels: dict[str, dict[str, str]] = {}
     for label, job in jobs.items():
         for setting, value in _settings_of(job).items():
             first_labels.setdefault(setting, {}).setdefault(value, label)
@@ -88,7 +97,7 @@ def difference(jobs: Mapping[str, Job]) -> str:
 
 
 def _settings_of(job: Job) -> dict[str, str]:
-    """What should be the same at all sites, in words."""
+    """The settings that should be the same at all sites, by name, as text."""
     length = f"{job.epochs:g} epochs" if job.epochs else f"{job.steps:,} steps"
     return {
         "the length": length if job.epochs or job.steps else "unlimited",

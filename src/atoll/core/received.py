@@ -1,8 +1,10 @@
-"""What a site has seen its model receive. `learner/adapter/inputs.py` observes it, and
-`workload/batch_check.py` compares the sites.
+"""What a site reports about the inputs that its model has received.
 
-A site sends checksums of a few *samples* of its inputs. Each is `SAMPLE_BATCHES` batches in a row,
-and they begin at batch 0, 16, 32, 64, and so on.
+The syncer uses this to catch sites that train on identical batches, which would waste their work.
+`learner/adapter/inputs.py` observes the inputs, and `workload/batch_check.py` compares the sites.
+
+A site only sends checksums of a few *windows* of its inputs. A window is `WINDOW_BATCHES`
+consecutive batches, and windows begin at batch 0, 16, 32, 64, 128 and so on.
 """
 
 from __future__ import annotations
@@ -10,34 +12,36 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
-SAMPLE_BATCHES = 16
+WINDOW_BATCHES = 16
 """With eight different batches, two shuffles agree by chance less than once in 40,000."""
 
 
 class Sliced(NamedTuple):
-    """How far a sliced loop has come. Positions count samples in the run's order."""
+    """The progress of a loop that trains on a slice of every batch (`workload/slices.py`).
+    Positions count samples, in the order that all sites share.
+    """
 
     seat: int = 0
-    """The seat whose slices it trains on."""
+    """The site's numbered place in the run, which determines its slices."""
     position: int = 0
-    """The end of the last batch that it has trained on."""
+    """The end of the last batch that the loop has trained on."""
     drawn: int = 0
-    """The end of the last batch that its loader has prefetched."""
+    """The end of the last batch that the loop's loader has prefetched."""
     whole_steps: float = 0.0
-    """What its steps come to. Four steps on half of each batch make 2."""
+    """The loop's steps, counted in whole batches. Four steps on half of each batch make 2."""
 
 
 class Received(NamedTuple):
-    """Since this process joined. Everything is 0 if the model's inputs can't be seen."""
+    """The model's inputs since this process joined. All 0 if Atoll can't observe the inputs."""
 
     num_samples: int = 0
-    """The rows that went into the model, in all of the site's processes."""
+    """The samples that went into the model, in all of the site's processes."""
     first_step_samples: int = 0
-    """Those of the first step."""
-    sample: int = 0
-    """A sample is a few batches in a row. This numbers the latest by its first batch."""
+    """The samples of the first step."""
+    window: int = 0
+    """The first batch of the window that `checksum` covers."""
     checksum: str = ""
-    """The keyed checksum of that sample; empty if there is none yet."""
+    """The keyed checksum of the latest window; empty if there is none yet."""
     stream_position: int = 0
     """How far the site has read in its stream, if it has one (`workload/seats.py`)."""
     skipped: int = 0
@@ -49,12 +53,15 @@ class Received(NamedTuple):
 NOTHING = Received()
 
 
-def sample_of(batch: int) -> int | None:
-    """The first batch of the sample that has this batch, if any has."""
-    first = 0 if batch < SAMPLE_BATCHES else 1 << (batch.bit_length() - 1)
-    return first if batch < first + SAMPLE_BATCHES else None
+def window_of(batch: int) -> int | None:
+    """The first batch of the window that contains this batch; None between two windows."""
+    # After the first window, each begins at a power of two.
+    first = 0 if batch < WINDOW_BATCHES else 1 << (batch.bit_length() - 1)
+    return first if batch < first + WINDOW_BATCHES else None
 
 
 def is_worth_comparing(batches: Sequence[Hashable]) -> bool:
-    """Whether equal checksums would prove anything. A tiny dataset has few different batches."""
-    return 2 * len(set(batches)) >= SAMPLE_BATCHES
+    """Whether at least half of a window's batches are distinct. With a tiny dataset they aren't,
+    and then equal checksums would prove nothing.
+    """
+    return 2 * len(set(batches)) >= WINDOW_BATCHES

@@ -1,7 +1,16 @@
-"""The protocol's settings, and the checks that they work together.
+"""The settings that the cores decide by, and the checks that they work together.
 
-They are fixed before a run starts. Invalid settings raise an error that says how to fix them. For
-an unknown key, the error suggests the closest known one.
+    ProtocolSettings   how often fragments are merged, and whom a round waits for
+    RunSettings        how long to train, on which data, and how long to wait for sites
+    JobSettings        the user's corrections of what Atoll has guessed about a script
+
+Users write them in a *run file* (TOML), apart from the fields with `metadata=INTERNAL`. The other
+fields' docstrings become docs/settings.md. Invalid settings raise an error that says how to fix
+them. For an unknown key, the error suggests the closest known one.
+
+The letters are the paper's: M sites train a model that is split into P *fragments*. Each fragment
+is merged every H steps, in a *round* that needs K sites and takes tau steps. Each merge makes a new
+*version* of the fragment. A *guest* is a site that the run doesn't trust.
 """
 
 from __future__ import annotations
@@ -24,8 +33,8 @@ class SettingsError(ValueError):
 
 
 INTERNAL = {"internal": True}
-"""Marks a field that a run file can't set, because Atoll computes it or nobody would need a
-different value. Simulations, studies and tests do set these fields.
+"""The metadata of a field that a run file can't set, because Atoll computes it or nobody would
+need a different value. Simulations, studies and tests do set these fields.
 """
 
 
@@ -40,7 +49,7 @@ DataSetting = Literal["auto", "same", "own", "iid", "non-iid"]
 Training = Literal["supervised", "reinforcement"]
 StartSetting = Literal["auto", "new", "pretrained"]
 BUDGET_KEYS = ("budget_tokens", "budget_steps")
-"""A run file sets one of them, or neither."""
+"""The *budget* is the run's length. A run file sets at most one of these keys."""
 LARGEST_BUDGET = 10**15
 """The budget is sent as JSON, where integers are exact up to 9 * 10**15."""
 LARGEST_FACTOR = 100
@@ -48,7 +57,7 @@ LARGEST_FACTOR = 100
 LEAVE_S = 25.0
 """The default time for a learner to leave. Kubernetes kills a process 30 seconds after SIGTERM."""
 FRAGMENT_NUMEL = 64_000_000
-"""A large model gets a fragment for so many parameters, up to `MOST_FRAGMENTS`."""
+"""A large model gets one fragment for this many parameters, up to `MOST_FRAGMENTS`."""
 MOST_FRAGMENTS = 24
 
 
@@ -58,7 +67,9 @@ def usual_H(num_learners: int) -> int:  # noqa: N802  # the method's own letter
 
 
 def _fewest_first_steps(P: int) -> int:
-    """With shorter first rounds, late learners can't catch up (docs/decisions/rounds.md)."""
+    """The smallest `first_H` for P fragments. With shorter first rounds, late learners can't catch
+    up (docs/decisions/rounds.md).
+    """
     return math.ceil(2 * P / 3)
 
 
@@ -82,32 +93,35 @@ class ProtocolSettings:
     K: int | Literal["all"] = 1
     """How many trusted sites a merge needs. `"all"` means M. Guests never count."""
     tau: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
-    """Steps that a round may take from call to install. "auto": as few as possible."""
+    """Steps that a round may take, from asking for pseudo-gradients until the learners have the new
+    version. "auto": as few as possible."""
     on_quorum_loss: Literal["wait", "degrade"] = "wait"
     """With fewer than K live sites: `wait`, or `degrade` to keep merging with the rest."""
     receipt: Receipt = field(default="keep", metadata=INTERNAL)
-    """What an install does with the work since the cut. Only the paper's recipe overwrites it."""
+    """What a learner does with its work since sending a pseudo-gradient, when the version with that
+    pseudo-gradient arrives. Only the paper's recipe overwrites the work."""
     unmerged: Literal["carry", "drop"] = field(default="carry", metadata=INTERNAL)
-    """What happens to work that missed a merge."""
+    """Whether work that missed a merge is carried into the next round, or dropped."""
     guest_share: float = 0.2
     """The most that all guests together get of each merge."""
     gamma: float = field(default=0.8, metadata=INTERNAL)
     """Share of the spare time that a round may spend waiting for slow learners. The rest is a
     reserve, because the measured times may be too short."""
     min_token_share: float = field(default=0.5, metadata=INTERNAL)
-    """A round is thin if it has less than this share of the expected tokens."""
+    """A quorum also needs this share of the tokens that the round expects."""
     max_staleness: int = field(default=2, metadata=INTERNAL)
     """A pseudo-gradient is refused if its base is more than this many versions old."""
     max_age_steps: int | Literal["auto"] = field(default="auto", metadata=INTERNAL)
     """Late work that spans more steps than this is dropped. "auto": two sync intervals."""
     look_ahead: int = field(default=1, metadata=INTERNAL)
-    """A fragment's first call goes out this many steps early, to arrive in time."""
+    """A fragment's first pseudo-gradients are requested this many steps early, to arrive in
+    time."""
     busy_after_steps: float = field(default=3.0, metadata=INTERNAL)
     """A learner that takes no step for this many step times counts as busy."""
     silence_s: float = field(default=10.0, metadata=INTERNAL)
-    """A learner that is silent for this long (five beats) counts as away."""
+    """A learner that is silent for this long (five heartbeats) counts as away."""
     beat_s: float = field(default=2.0, metadata=INTERNAL)
-    """A learner reports at least this often."""
+    """The heartbeat: a learner reports at least this often."""
     first_round_s: float = field(default=30.0, metadata=INTERNAL)
     """The shortest time limit for a round until upload times have been measured."""
     min_round_s: float = field(default=1.0, metadata=INTERNAL)
@@ -137,11 +151,11 @@ class ProtocolSettings:
         return range(self.P, max(self.P, most) + 1)
 
     def for_model(self, numel: int) -> ProtocolSettings:
-        """These settings, with the fragments that suit a model of this size.
+        """These settings, with a number of fragments that suits a model of `numel` parameters.
 
-        On a full link, a fragment takes 2 / P of a round from its cut to its install, and that
-        delay costs more than the long round itself. Small models rarely fill a link, and gain more
-        from short first rounds (docs/decisions/links.md).
+        On a saturated link, uploading a fragment and downloading its new version takes 2 / P of a
+        round, and that delay costs more quality than the long round itself. Small models rarely
+        saturate a link, and gain more from short first rounds (docs/decisions/links.md).
         """
         wanted = max(self.P, numel // FRAGMENT_NUMEL)
         return self.with_fragments(min(wanted, self.fragment_counts[-1]))
@@ -157,7 +171,7 @@ class ProtocolSettings:
         return 2 * max(self.H, needed_steps) if self.max_age_steps == "auto" else self.max_age_steps
 
     def is_too_old(self, staleness: int, num_steps: int, needed_steps: int) -> bool:
-        """Whether to refuse these steps, on top of a version that is `staleness` merges old.
+        """Whether to refuse a pseudo-gradient of `num_steps` whose base is `staleness` merges old.
 
         Being one version behind is normal: the learner missed a single round. But a long
         pseudo-gradient on an even older base would pull the model back to where it was long ago.
@@ -169,7 +183,11 @@ class ProtocolSettings:
         return max(1, max(self.H, needed_steps) // 2)
 
     def interval_steps(self, version: int, needed_steps: int = 0) -> int:
-        """The steps between two rounds of a fragment at this version."""
+        """The steps between two rounds of a fragment at this version.
+
+        The interval grows linearly from `first_H` to H: with 6 and 24, it is 15 at version 40 of
+        80. It is never below `needed_steps`, which the links need for a round.
+        """
         if self.first_H == "H" or version >= self.growing_rounds:
             return max(self.H, needed_steps)
         grown = (self.H - self.first_H) * max(0, version) // self.growing_rounds
@@ -190,15 +208,16 @@ class ProtocolSettings:
         return version + math.ceil(max(0, num_steps) / max(self.H, needed_steps))
 
     def installs_at_a_boundary(self, tau: int) -> int:
-        """How many fragments may be installed between two steps: as many as arrive in tau steps.
+        """How many new versions a learner may apply between two steps: as many as arrive in tau
+        steps.
 
-        A lower limit would delay some installs. A higher one would make the first step after an
+        A lower limit would delay some versions. A higher limit would make the first step after an
         outage slow.
         """
         return math.ceil(tau * self.P / self.interval_steps(0))
 
     def first_offset_steps(self, fragment: int) -> int:
-        """The step of a fragment's first call. First calls are spread over the first H steps."""
+        """The step of a fragment's first round. First rounds are spread over the first interval."""
         first_sync_interval = self.interval_steps(0)
         offset = fragment * first_sync_interval // self.P
         return offset if offset > 0 else first_sync_interval  # at step 0, there is no work to merge
@@ -215,11 +234,12 @@ class RunSettings:
     budget_tokens: int = 0
     """The run ends when this many tokens are trained, counted over all trusted sites."""
     budget_steps: int = 0
-    """The same in optimizer steps. With neither, the trainers' configs set the length."""
+    """The run's length in optimizer steps. With neither this nor `budget_tokens`, the trainers'
+    configs set the length."""
     max_away_s: float = 120.0
     """How long a disconnected site keeps its place, its work and its part of the data."""
     dataset_items: int = 0
-    """The size of a data set that your own loops share with `learner.batches`; 0: none. A Trainer
+    """The size of a dataset that your own loops share with `learner.batches`; 0: none. A Trainer
     or Lightning doesn't need it."""
     lease_items: int = 0
     """How many items a site gets at a time. Needed with `dataset_items`."""
@@ -252,8 +272,8 @@ class RunSettings:
     allow_duplicate_work: bool = False
     """Go on even if each site would do all of the work, or if two train on the same batches."""
     done_before: float = 0.0
-    """How far the earlier run had come whose model this run continues, from 0 to 1. `atoll up` sets
-    it. With 1, the earlier run was complete, and this run has its whole length."""
+    """If this run continues an earlier run's model: how far that run had come, from 0 to 1. `atoll
+    up` sets it. With 1, the earlier run was complete, and this run has its whole length."""
     training_before: str = ""
     """What kind of training the earlier run was, so that this one merges alike. `atoll up` sets
     it."""
@@ -266,9 +286,10 @@ class RunSettings:
     interval.
     """
     down_bytes: int = field(default=0, metadata=INTERNAL)
-    """What it downloads."""
+    """What a learner downloads in a round of all fragments."""
     coding_sizes: dict[Coding, float] = field(default_factory=dict, hash=False, metadata=INTERNAL)
-    """The codings with fewer bits that the run may use, each with its share of those bytes."""
+    """The stronger compressions that the run may use, each with its size relative to `up_bytes` and
+    `down_bytes`."""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -290,12 +311,12 @@ class RunSettings:
 
     @property
     def shared_items(self) -> int:
-        """The rows or streams that the run hands out, whatever the sites' plans say."""
+        """How many samples or streams the run file says to hand out; 0 if it names none."""
         return self.dataset_items or self.num_streams
 
     @property
     def distribution(self) -> Distribution:
-        """`data`, unless other settings answer the question."""
+        """Whether the sites' data is of one kind (IID), as far as the settings say."""
         if self.shared_items:
             return "iid"
         if self.shares or self.data == "non-iid":
@@ -304,7 +325,7 @@ class RunSettings:
 
     @property
     def has_own_data(self) -> bool:
-        """Whether the user has said that no two sites read the same."""
+        """Whether the user has said that no two sites read the same samples."""
         return self.data == "own" or self.distribution == "non-iid"
 
     @property
@@ -322,18 +343,18 @@ class RunSettings:
         return max(self.initialise_s, 4e-6 * max(self.fragment_sizes, default=0))
 
     def over_fragments(self, counts: list[int]) -> int:
-        """The mean of counts per fragment, weighted by size."""
+        """The mean of one count per fragment, weighted by the fragments' sizes and rounded down."""
         sizes = self.fragment_sizes or (1,) * len(counts)
         weighed = total(size * count for size, count in zip(sizes, counts, strict=True))
         return weighed // total(sizes)
 
     def share_of_fragment(self, number: int, P: int) -> float:
-        """A fragment's weight in such a mean."""
+        """A fragment's share of the model's parameters."""
         sizes = self.fragment_sizes or (1,) * P
         return sizes[number] / total(sizes)
 
     def mean_over_fragments(self, amounts: Sequence[float]) -> float:
-        """The same, without rounding."""
+        """The mean of one amount per fragment, weighted by the fragments' sizes."""
         sizes = self.fragment_sizes or (1,) * len(amounts)
         return math.fsum(map(operator.mul, sizes, amounts)) / total(sizes)
 
@@ -343,11 +364,12 @@ class JobSettings:
     """Corrections of what Atoll has guessed about the sites' training."""
 
     training: Literal["auto", "supervised", "reinforcement"] = "auto"
-    """`supervised` or `reinforcement`. Reinforcement learning keeps its batch and its rate."""
+    """`supervised` or `reinforcement`. Reinforcement learning keeps its batch and its learning
+    rate."""
     model: str = ""
     """For an unedited loop: the class of the module that is merged and exported."""
     rows: int = 0
-    """For an unedited loop: the size of its training data, which tells its loader from others."""
+    """For an unedited loop: the samples in its training data, to tell its loader from others."""
     accumulation: int = 0
     """For an unedited loop: the batches in one optimizer step."""
     steps: int = 0
@@ -357,7 +379,7 @@ class JobSettings:
 
     def __post_init__(self) -> None:
         for name in ("rows", "accumulation", "steps", "least_rows"):
-            _whole(name, getattr(self, name), least=0)
+            _check_integer(name, getattr(self, name), least=0)
 
 
 def refuse_unknown(kind: Any, table: Mapping[str, Any], where: str = "") -> None:
@@ -387,7 +409,7 @@ def unknown_key(key: str, known: tuple[str, ...], what: str = "setting") -> str:
 
 def _check_protocol(settings: ProtocolSettings) -> None:
     for name in ("M", "P", "H", "growing_rounds"):
-        _whole(name, getattr(settings, name), least=1)
+        _check_integer(name, getattr(settings, name), least=1)
     M, P, H = settings.M, settings.P, settings.H
     first_H, K, tau = settings.first_H, settings.K, settings.tau
     if P > H:
@@ -396,7 +418,7 @@ def _check_protocol(settings: ProtocolSettings) -> None:
             f"or H to at least {P}"
         )
     if first_H != "H":
-        _whole("first_H", first_H, least=1, word="H")
+        _check_integer("first_H", first_H, least=1, word="H")
         if first_H > H:
             text = f"first_H = {first_H} is above H = {H}: set it to at most {H}"
             raise SettingsError(text)
@@ -406,13 +428,13 @@ def _check_protocol(settings: ProtocolSettings) -> None:
                 f"at least {_fewest_first_steps(P)}, or P to at most {3 * first_H // 2}"
             )
     if tau != "auto":
-        _whole("tau", tau, least=1, word="auto")
+        _check_integer("tau", tau, least=1, word="auto")
         for name, steps in (("H", H), ("first_H", settings.interval_steps(0))):
             if tau >= steps > 1:
                 fix = f"set {name} to at least {tau + 1}"
                 raise SettingsError(f"tau = {tau} is not below {name} = {steps}: {fix}")
     if K != "all":
-        _whole("K", K, least=1, word="all")
+        _check_integer("K", K, least=1, word="all")
         if K > M:
             raise SettingsError(
                 f"K = {K} exceeds the expected number of sites, M = {M}: set K "
@@ -427,19 +449,22 @@ def _check_protocol(settings: ProtocolSettings) -> None:
         raise SettingsError(f"{text}: choose one of 'wait', 'degrade'")
 
 
-def _whole(name: str, value: object, least: int, word: str = "") -> None:
+def _check_integer(name: str, value: object, least: int, word: str = "") -> None:
+    """Raise unless the value is an integer of at least `least`. The message also offers `word`."""
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
         other = f" or '{word}'" if word else ""
         raise SettingsError(f"{name} = {value!r} must be a whole number, {least} or higher{other}")
 
 
 def _check_run(run: RunSettings) -> None:
-    """Types and fixed choices are checked when a run file is read (`syncer/settings.py`)."""
+    """Check how the values fit together. Types and fixed choices are already checked when a run
+    file is read (`atoll/syncer/settings.py`).
+    """
     if run.budget_tokens and run.budget_steps:
         found = f"budget_tokens = {run.budget_tokens} and budget_steps = {run.budget_steps}"
         raise SettingsError(f"a run has one budget, but {found} are set: remove one from [run]")
     for name in (*BUDGET_KEYS, "dataset_items", "lease_items", "num_streams"):
-        _whole(name, getattr(run, name), least=0)
+        _check_integer(name, getattr(run, name), least=0)
     if run.budget > LARGEST_BUDGET:
         raise SettingsError(
             f"a budget of {run.budget:,} {run.unit} is too large: set it to at most "
@@ -456,6 +481,13 @@ def _check_run(run: RunSettings) -> None:
         )
     if not 0 <= run.done_before <= 1:
         raise SettingsError(f"done_before = {run.done_before!r} must be a share from 0 to 1")
+    _check_data(run)
+    for size in run.fragment_sizes:
+        _check_integer("fragment_sizes", size, least=1)
+
+
+def _check_data(run: RunSettings) -> None:
+    """Check that the settings about the sites' data don't contradict each other."""
     for name, share in run.shares.items():
         if not is_name(name) or not 1e-6 <= share <= 1e12:
             raise SettingsError(
@@ -475,5 +507,3 @@ def _check_run(run: RunSettings) -> None:
             f"dataset_items = {run.dataset_items} needs lease_items: set it to the number of "
             "items that a site gets at a time"
         )
-    for size in run.fragment_sizes:
-        _whole("fragment_sizes", size, least=1)

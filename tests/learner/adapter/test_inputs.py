@@ -22,7 +22,7 @@ def samples_of(
         inputs.see(batch)
         if number % 5 == 0:
             inputs.end_step(salt)
-            found[inputs.received.sample] = inputs.received.checksum
+            found[inputs.received.window] = inputs.received.checksum
     return {sample: checksum for sample, checksum in found.items() if checksum}
 
 

@@ -50,16 +50,16 @@ def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
     site.process_rows = received.num_samples
     site.process_tokens = member.said.tokens_before + member.tokens
     samples = state.life_of(member).samples
-    if not received.checksum or received.sample in samples or len(samples) >= MOST_SAMPLES:
+    if not received.checksum or received.window in samples or len(samples) >= MOST_SAMPLES:
         return None
     is_of_earlier_life = member.said.steps_before > 0 and not samples
-    samples[received.sample] = "" if is_of_earlier_life else received.checksum
+    samples[received.window] = "" if is_of_earlier_life else received.checksum
     # Slices may overlap on purpose. And when a life ends, its batches are dealt to other sites.
     if state.loops.have_overlapped or is_of_earlier_life:
         return None
     num_compared = 0
     for other in state.view.trusted():
-        checksum = state.life_of(other).samples.get(received.sample, "")
+        checksum = state.life_of(other).samples.get(received.window, "")
         if other is member or _salt_of(checksum) != _salt_of(received.checksum):
             continue
         if checksum == received.checksum:

@@ -1,9 +1,9 @@
 """Observes what a model receives, without waiting for the GPU: how many samples, and checksums.
 
 The syncer compares the checksums to detect sites that train on the same batches. They cover only a
-few *windows* of `SAMPLE_BATCHES` consecutive batches (`core/received.py`, where the field `sample`
-identifies a window). Each batch's checksum is computed on its device, and read at a later step. A
-window's checksum is keyed with a secret of the run, so it tells outsiders nothing about the data.
+few *windows* of `WINDOW_BATCHES` consecutive batches (`core/received.py`). Each batch's checksum is
+computed on its device, and read at a later step. A window's checksum is keyed with a secret of the
+run, so it tells outsiders nothing about the data.
 
 A window is left out if equal checksums at two sites would prove nothing:
 
@@ -21,7 +21,7 @@ from itertools import groupby
 import torch
 from torch import Tensor
 
-from atoll.core.received import SAMPLE_BATCHES, Received, is_worth_comparing, sample_of
+from atoll.core.received import WINDOW_BATCHES, Received, is_worth_comparing, window_of
 from atoll.learner.device_scalars import DeviceScalars
 from atoll.tensors.describe import is_sharded
 
@@ -58,7 +58,7 @@ class Inputs:
             return
         self._step_shapes.append(tensors[0].shape)
         number, self._num_batches = self._num_batches, self._num_batches + 1
-        if self._key and sample_of(number) is not None:
+        if self._key and window_of(number) is not None:
             for place, tensor in enumerate(tensors):
                 self._checksums[f"{number}/{place}"] = _checksum(tensor)
 
@@ -83,15 +83,15 @@ class Inputs:
             if is_worth_comparing(batches):
                 keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
                 received = received._replace(
-                    sample=number, checksum=f"{salt}-{keyed.hexdigest()[:16]}"
+                    window=number, checksum=f"{salt}-{keyed.hexdigest()[:16]}"
                 )
         self.received = received
         return shapes
 
     def _copy_finished_windows(self, salt: str) -> None:
         """Start copying the checksums of each finished window from the device."""
-        for first, group in groupby(list(self._checksums), lambda name: sample_of(_batch_of(name))):
-            if first is not None and first + SAMPLE_BATCHES <= self._num_batches:
+        for first, group in groupby(list(self._checksums), lambda name: window_of(_batch_of(name))):
+            if first is not None and first + WINDOW_BATCHES <= self._num_batches:
                 checksums = {name: self._checksums.pop(name) for name in group}
                 if self._num_steps > self.prefetched_steps:
                     self._scalars.give(checksums)
