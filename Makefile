@@ -71,7 +71,7 @@ endif
 endif
 FORCE:
 
-# Extra packages for the heavy tests: training frameworks, data sets and charts.
+# Extra packages for the heavy tests: training frameworks, datasets and charts.
 $(EXTRAS_STAMP): $(STAMP)
 	@$(PYTHON) scripts/setup_venv.py --venv $(VENV) --torch '$(TORCH)' \
 		--venv-flags='$(VENV_FLAGS)' --extras $(EXTRAS) --stamp $@

@@ -1,4 +1,4 @@
-"""The tables and the picture of `beside_others.py`. Every figure is a ratio to one machine."""
+"""The tables and the picture of `beside_others.py`. Every number is a ratio to one machine."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def processor() -> str:
 
 
 def instructions() -> str:
-    """The processor's best instructions for multiplying matrices."""
+    """The CPU's best instructions for multiplying matrices."""
     cpuinfo = Path("/proc/cpuinfo")
     flags = set(cpuinfo.read_text().split()) if cpuinfo.exists() else set()
     known = {"amx_bf16": "AMX", "avx512_bf16": "AVX-512 with bf16", "avx512f": "AVX-512"}

@@ -242,12 +242,12 @@ class Kills:
     """Mean time of the steps whose work was lost."""
     per_second: float
     goodput_from_costs: float
-    """1 - rate * (restart + lost) / learners."""
+    """1 - fault rate * (restart + lost) / learners."""
 
 
 @dataclass(frozen=True)
 class Costs:
-    """The costs of a campaign: the run's report, and figures for the time since the first fault."""
+    """The costs of a campaign: the run's report, and metrics for the time since the first fault."""
 
     report: Report
     minutes: float

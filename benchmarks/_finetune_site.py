@@ -6,7 +6,7 @@ import torch
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 name, kind, num_steps = sys.argv[1:]
-rows = [{"input_ids": row, "labels": row} for row in torch.load(f"{kind}.pt")]
+samples = [{"input_ids": ids, "labels": ids} for ids in torch.load(f"{kind}.pt")]
 arguments = TrainingArguments(
     kind,
     max_steps=int(num_steps),
@@ -16,4 +16,4 @@ arguments = TrainingArguments(
     disable_tqdm=True,
     logging_steps=50,
 )
-Trainer(AutoModelForCausalLM.from_pretrained(name), arguments, train_dataset=rows).train()
+Trainer(AutoModelForCausalLM.from_pretrained(name), arguments, train_dataset=samples).train()

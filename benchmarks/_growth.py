@@ -1,7 +1,7 @@
 """Checks whether the processes of a campaign leak memory, file descriptors or threads. Linux only.
 
 A leak ends with its process. So only processes that ran for more than half of the campaign have to
-stay within limits. For the others there are figures by role. A short run isn't judged, because its
+stay within limits. For the others there are metrics by role. A short run isn't judged, because its
 slopes mean nothing.
 
 Descriptors and threads also follow the learners: each brings 13 connections, and six of those have
@@ -56,21 +56,21 @@ class Life:
 
     role: str
     name: str
-    looks: list[tuple[float, dict[str, float]]] = field(default_factory=list)
+    polls: list[tuple[float, dict[str, float]]] = field(default_factory=list)
 
     @property
     def lasted_s(self) -> float:
-        return self.looks[-1][0] - self.looks[0][0]
+        return self.polls[-1][0] - self.polls[0][0]
 
     def points(self, resource: str, from_s: float) -> Points:
-        """Values from `from_s` seconds after the first look."""
-        first_s = self.looks[0][0]
-        return [(at_s, used[resource]) for at_s, used in self.looks if at_s >= first_s + from_s]
+        """Values from `from_s` seconds after the first poll."""
+        first_s = self.polls[0][0]
+        return [(at_s, used[resource]) for at_s, used in self.polls if at_s >= first_s + from_s]
 
     def memory_mb(self) -> list[float]:
         """The median of every five minutes. It shows whether growth levels off."""
-        first_s = self.looks[0][0]
-        windows = groupby(self.looks, lambda look: (look[0] - first_s) // 300)
+        first_s = self.polls[0][0]
+        windows = groupby(self.polls, lambda poll: (poll[0] - first_s) // 300)
         return [round(statistics.median(u["rss_mb"] for _, u in each), 1) for _, each in windows]
 
     def connections_pile_up(self) -> bool:
@@ -90,7 +90,7 @@ class Life:
 
 @dataclass
 class Growth:
-    """Call `look` regularly during a campaign, then `report`."""
+    """Call `poll` regularly during a campaign, then `report`."""
 
     lives: dict[tuple[int, int], Life] = field(default_factory=dict)
     """Processes by their id and their start. A busy machine uses an id again within the hour."""
@@ -98,7 +98,7 @@ class Growth:
     state_files: Points = field(default_factory=list)
     _last_s: float = float("-inf")
 
-    def look(self, campaign: Campaign) -> None:
+    def poll(self, campaign: Campaign) -> None:
         now_s = campaign.now_s
         if campaign.begun_s < 0 or now_s < self._last_s + EVERY_S:
             return
@@ -106,7 +106,7 @@ class Growth:
         for role, name, pid in _processes(campaign):
             used, start = usage(pid), start_of(pid)
             if used and start is not None:
-                self.lives.setdefault((pid, start), Life(role, name)).looks.append((now_s, used))
+                self.lives.setdefault((pid, start), Life(role, name)).polls.append((now_s, used))
         self.processes.append((now_s, float(len(children_of(os.getpid())))))
         folder = campaign.session.folder
         num_files = len([1 for path in folder.state.rglob("*") if path.is_file()])
@@ -194,7 +194,7 @@ def show(report: dict[str, Any]) -> None:
 
 
 def halves(points: Points, summary: Callable[[list[float]], float]) -> dict[str, float]:
-    """One figure for each half of a series."""
+    """One number for each half of a series."""
     values, half = [value for _, value in points], (len(points) + 1) // 2
     return {"first_half": summary(values[:half]), "second_half": summary(values[-half:])}
 

@@ -1,8 +1,8 @@
 """Two network namespaces with one slow link between them. Needs Linux, root and iproute2.
 
-The kernel limits the rate (`tbf`). Many kernels lack `netem`, so a process adds the delay: it reads
-each packet from a TUN device at one end, and writes it to the other end when its time has come. TCP
-sees the delay as it would on a real link, which isn't so with a proxy.
+The kernel limits the bandwidth (`tbf`). Many kernels lack `netem`, so a process adds the delay: it
+reads each packet from a TUN device at one end, and writes it to the other end when its time has
+come. TCP sees the delay as it would on a real link, which isn't so with a proxy.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class End:
 
 @contextmanager
 def link(mbit_s: float, round_trip_ms: float) -> Iterator[tuple[End, End]]:
-    """Two machines. Each direction of their link has the full rate."""
+    """Two machines. Each direction of their link has the full bandwidth."""
     a, b = (End(f"atoll-{secrets.token_hex(4)}", address) for address in ADDRESSES)
     with ExitStack() as stack:
         for end in (a, b):

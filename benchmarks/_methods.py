@@ -32,7 +32,7 @@ from atoll.demo.trainer.step import build_optimizer, learning_rate_at, set_learn
 
 MODEL = ModelSettings(dim=128, num_layers=3, num_heads=4, context=32)
 OPTIMIZER = OptimizerSettings(learning_rate=1e-3, warmup_share=0.05)
-"""The best rate for one machine, out of 0.0005, 0.001, 0.002 and 0.003."""
+"""The best learning rate for one machine, out of 0.0005, 0.001, 0.002 and 0.003."""
 DATA = load_sources(DataSettings(), MODEL.context)
 BATCH_SIZE = 4
 H = 24

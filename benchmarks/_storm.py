@@ -47,7 +47,7 @@ class Busy:
     def __init__(self) -> None:
         self._first = self._last = (0.0, 0.0)
 
-    def look(self, campaign: Campaign) -> None:
+    def poll(self, campaign: Campaign) -> None:
         now = (campaign.now_s, busy_cores_s())
         if 0 <= campaign.storm_s <= 60 * campaign.minutes:
             self._last = now
@@ -121,11 +121,11 @@ def campaign_of(folder: Path, file: FaultFile, run: DemoFile, without: float | N
     faults = [] if folder.name == WITHOUT else faults_of(file, run.names)
     busy, growth = Busy(), Growth()
 
-    def look(campaign: Campaign) -> None:
-        busy.look(campaign)
-        growth.look(campaign)
+    def poll(campaign: Campaign) -> None:
+        busy.poll(campaign)
+        growth.poll(campaign)
 
-    campaign = Campaign(folder, run, faults, file.minutes, look)
+    campaign = Campaign(folder, run, faults, file.minutes, poll)
     show_run(campaign.run(), as_json=False)
     costs, found = costs_of(campaign, campaign.report())
     if importlib.util.find_spec("matplotlib") is not None:

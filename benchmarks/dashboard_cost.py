@@ -48,7 +48,7 @@ def train(learners: list[Scripted], step_s: float, stop: threading.Event) -> Non
                     each.contribute(each.calls.popleft(), what)
 
 
-def look(invite: Invite, stop: threading.Event, received: list[int]) -> None:
+def poll(invite: Invite, stop: threading.Event, received: list[int]) -> None:
     """Request the whole history, then what is new, as a dashboard does."""
     connection = BulkConnection(endpoint_of(invite), RateLimit())
     after = 0.0
@@ -72,7 +72,7 @@ def with_dashboards(
     """The same with open dashboards. Also returns how many bytes per second each dashboard gets."""
     stop, received = threading.Event(), list[int]()
     arguments = (syncer.invite, stop, received)
-    dashboards = [threading.Thread(target=look, args=arguments) for _ in range(num_dashboards)]
+    dashboards = [threading.Thread(target=poll, args=arguments) for _ in range(num_dashboards)]
     for dashboard in dashboards:
         dashboard.start()
     time.sleep(2.0)  # the first answers have the whole history

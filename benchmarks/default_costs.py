@@ -1,4 +1,4 @@
-"""The processor time of a plain install with default settings, at small sizes. Linux only.
+"""The CPU time of a plain install with default settings, at small sizes. Linux only.
 
     syncer     four scripted learners at three sizes, as a multiple of plain TLS for the same bytes
     adapters   a round of LoRA at 16 sites: rank 8 on every matrix of an 8B Llama
@@ -52,7 +52,7 @@ from atoll.tensors.tiles import bytes_of
 
 P, H, STEP_S = 8, 24, 0.2
 NUMEL = 1 << 26
-"""Far more values than fit into the processor's cache."""
+"""Far more values than fit into the CPU's cache."""
 LOAD_S = 5.0
 """Time for the mergers to change over to the fused kernels, before anything is measured."""
 
@@ -70,7 +70,7 @@ def compile_s() -> float:
 
 
 def cost_of(work: Callable[[], object]) -> float:
-    """Processor seconds per 10^9 values, for work on `NUMEL` values."""
+    """CPU seconds per 10^9 values, for work on `NUMEL` values."""
     costs = []
     for _ in range(9):
         began_s = time.process_time()
@@ -80,7 +80,7 @@ def cost_of(work: Callable[[], object]) -> float:
 
 
 def copy_cost() -> float:
-    """Processor seconds for copying 10^9 fp32 values."""
+    """CPU seconds for copying 10^9 fp32 values."""
     source, target = torch.ones(NUMEL), torch.ones(NUMEL)
     return cost_of(lambda: target.copy_(source))
 
@@ -115,7 +115,7 @@ def scripted(layout: Layout, M: int) -> Iterator[Rounds]:
 
 
 def round_s(rounds: Rounds) -> float:
-    """Merge every fragment once. Returns the syncer's processor time."""
+    """Merge every fragment once. Returns the syncer's CPU time."""
     before_s = rounds.syncer.cpu_s()
     for _ in range(P):
         rounds.round()
@@ -206,7 +206,7 @@ def learn(invite: str, name: str, num_tensors: int, parent: Connection) -> None:
 
 
 def whole_run(num_steps: int, num_tensors: int = 0) -> dict[str, float]:
-    """The figures of the first of two learners, and of the syncer. Each takes `num_steps`."""
+    """The metrics of the first of two learners, and of the syncer. Each takes `num_steps`."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "reef"
         new_run(folder, num_steps=2 * num_steps)

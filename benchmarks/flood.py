@@ -18,7 +18,7 @@ than the syncer. Otherwise the attackers do harm just by keeping its cores busy
 
 It prints how much of the honest work is merged, the held-out loss, how long a ping takes on a
 control connection, and how many connections the strangers really opened. It exits with 1 if the
-attack raises the loss by more than 3% on average, or if the strangers miss their rate by a tenth.
+attack raises the loss by more than 3% on average, or if the strangers connect a tenth too rarely.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSe
 from atoll.demo.trainer.step import build_optimizer, evaluate, set_learning_rate, train_step
 
 MODEL = ModelSettings(context=64)
-BATCH, STEP_S, RATE = 4, 0.3, 3e-3
+BATCH, STEP_S, LR = 4, 0.3, 3e-3
 TOKENS = BATCH * MODEL.context
 OUR_HOST, PEST_HOST = "127.0.0.1", "127.0.2.1"
 MOST_DAMAGE = 1.03
@@ -81,12 +81,12 @@ def train(invite: Invite, seed: int, site: int, num_steps: int) -> tuple[float, 
     with atoll.join(model, optimizer, invite=invite, name=f"site-{site}") as learner:
         began_s = time.monotonic()
         for step in range(1, num_steps + 1):
-            set_learning_rate(optimizer, RATE * min(step / 20, 1 - step / num_steps))
+            set_learning_rate(optimizer, LR * min(step / 20, 1 - step / num_steps))
             windows = torch.randint(len(data.train), (BATCH,), generator=dice).tolist()
             train_step(model, optimizer, load_batch(data.train, windows))
             learner.step(tokens=TOKENS)
             time.sleep(max(0.0, began_s + step * STEP_S - time.monotonic()))
-        driver = learner._runtime._processes.driver  # noqa: SLF001  # only its ledgers have this figure
+        driver = learner._runtime._processes.driver  # noqa: SLF001  # only its ledgers have this metric
         assert driver is not None
         merged = fmean(each.ledger.merged for each in driver.core.state.holdings)
         with learner.merged():
@@ -101,7 +101,7 @@ def lie(invite: Invite, strength: float) -> None:
     logging.disable()
     torch.set_num_threads(1)
     model = build_model(MODEL, 0)
-    pushes = [strength * RATE / 20 * torch.randn_like(each) for each in model.parameters()]
+    pushes = [strength * LR / 20 * torch.randn_like(each) for each in model.parameters()]
     with atoll.join(model, invite=invite, name="liar") as learner:
         while learner.step(tokens=50 * TOKENS):
             for each, push in zip(model.parameters(), pushes, strict=True):
@@ -160,7 +160,7 @@ def strangers(port: int, interval_s: float, num_hosts: int, num_opened: c_long) 
     """Begin handshakes, and keep the connections until the syncer closes them.
 
     They repeat the same two hellos, which costs them almost nothing. Whole handshakes would cost
-    them more than the syncer, and they would never reach their rate.
+    them more than the syncer, and they would never reach their connection rate.
     """
     os.nice(NICENESS)
     hosts = itertools.cycle([f"127.0.1.{number + 1}" for number in range(num_hosts)])

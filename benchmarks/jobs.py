@@ -2,7 +2,7 @@
 
     python benchmarks/jobs.py
 
-The jobs' figures are assumed. Sites load for 3 to 10 minutes, and pause to evaluate and save. The
+The jobs' numbers are assumed. Sites load for 3 to 10 minutes, and pause to evaluate and save. The
 *ideal* time is that of sites which divide the steps, and merge for free. Both times include the
 last evaluation and save. The exit code is 1 if a job misses one of the aims.
 """
@@ -53,7 +53,7 @@ class Result:
     speed_up: float
     ideal: float
     trained: float
-    """As a share of the config's rows."""
+    """As a share of the config's samples."""
     in_every_fragment: float
     """As a share of the trained steps."""
     rounds: float

@@ -12,7 +12,7 @@ Four real processes fine-tune a bf16 model in a run with default settings and TL
 
 Device memory is counted in a second, smaller run on the pretend GPU (`tests/pretend_gpu.py`).
 
-    python benchmarks/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
+    python benchreadings/large_island.py [--params 5.4e8] [--ranks 4] [fsdp ddp zero3]
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def distributed(model: nn.Module, how: str, device: str) -> nn.Module:
 
 
 def thread_times() -> dict[int, float]:
-    """The processor seconds of each thread."""
+    """The CPU seconds of each thread."""
     files = Path("/proc/self/task").glob("*/schedstat")
     return {int(each.parent.name): int(each.read_text().split()[0]) / 1e9 for each in files}
 
@@ -96,12 +96,12 @@ def learn(
     Path("/proc/self/clear_refs").write_text("5")  # forget the peak so far
     trainers, before_bytes = thread_times(), peak_bytes(os.getpid())
     with join(model, invite=invite, name="a") as learner:
-        together: Any = learner._runtime._processes  # noqa: SLF001  # only it has these figures
+        together: Any = learner._runtime._processes  # noqa: SLF001  # only it has these metrics
         operations, joined_bytes = together.operations, pretend_gpu.allocated["now"]
         weights = [each.detach().view(-1, WIDTH // 8) for each in operations.model.tensors.values()]
         num_fragments, own_s, step = len(operations.versions), 0.0, 0
-        marks: list[list[float]] = []
-        while len(marks) < 2:
+        readings: list[list[float]] = []
+        while len(readings) < 2:
             due_s, began_s = time.monotonic() + asked.step_s, time.thread_time()
             operations.model.before_writing()  # as an optimizer does
             for each in weights[step % 4 :: 4]:
@@ -109,14 +109,14 @@ def learn(
             own_s, step = own_s + time.thread_time() - began_s, step + 1
             time.sleep(max(0.0, due_s - time.monotonic()))
             learner.step(tokens=1000)
-            if learner.version >= num_fragments * (1 + asked.rounds * len(marks)):
+            if learner.version >= num_fragments * (1 + asked.rounds * len(readings)):
                 in_step_s = sum(s for id_, s in thread_times().items() if id_ in trainers) - own_s
                 counts = time.process_time() - own_s, in_step_s, sum(together.ranks.num_bytes)
-                marks.append([learner.version / num_fragments, step, *counts])
-    rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*marks, strict=True))
+                readings.append([learner.version / num_fragments, step, *counts])
+    rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*readings, strict=True))
     near_bytes = operations.model.num_buffers * operations.model.buffer_bytes
     held = sum(each.numel() for each in weights)
-    figures = {
+    metrics = {
         "through_rank_0": num_bytes / rounds / numel * (rank == 0),
         "host": (peak_bytes(os.getpid()) - before_bytes - near_bytes) / numel,
         "processor": cpu_s / rounds / numel * 1e9,
@@ -126,17 +126,17 @@ def learn(
     if asked.pretend:
         assert not pretend_gpu.faults, pretend_gpu.faults
         peak, ranks = pretend_gpu.allocated["peak"], asked.ranks
-        figures = {
+        metrics = {
             "device": peak / held / ranks,
             "device_after_join": (peak - joined_bytes) / numel,
         }
-    parent.send(figures)
+    parent.send(metrics)
     dist.barrier()
     dist.destroy_process_group()
 
 
 def measure(how: str, asked: argparse.Namespace) -> list[dict[str, float]]:
-    """Each process's figures. They add up to the site's."""
+    """Each process's metrics. They add up to the site's."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "reef"
         new_run(folder)
@@ -163,7 +163,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--step-s", type=float, default=1.0)
-    parser.add_argument("--no-device", action="store_true", help="keep the last device figures")
+    parser.add_argument("--no-device", action="store_true", help="keep the last device metrics")
     parser.add_argument("--quick", action="store_true", help="don't write the results")
     asked = parser.parse_args()
     numel = round(asked.params / (8 * WIDTH**2)) * (8 * WIDTH**2 + WIDTH)

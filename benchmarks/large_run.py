@@ -178,7 +178,7 @@ def run(stack: ExitStack, home: Path, asked: argparse.Namespace) -> dict[str, An
     )
     subprocess.run(command("down", folder, "--only-stop"), check=True)
     found = {name: pipe.recv() for name, pipe in pipes.items()}
-    report["learners"] = {name: figures for name, (figures, *_) in found.items()}
+    report["learners"] = {name: metrics for name, (metrics, *_) in found.items()}
 
     began_s = time.monotonic()
     export = subprocess.Popen(command("export", folder, "--out", home / "model"))

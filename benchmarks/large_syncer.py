@@ -2,11 +2,11 @@
 
 The syncer, its mergers, the log and the learners' connections are real, and every fragment is
 merged twice. The learners are scripted: they send random int4 work, and download every version
-without decoding it. They share this machine's cores, so trust processor times more than wall times.
+without decoding it. They share this machine's cores, so trust CPU times more than wall times.
 Two things are left out, because they would take 120 GB of disk: version 0 is all zeros, and its
 files are made sparse once they are written; and no snapshot is folded. It needs 35 GB of disk.
 
-Costs are processor seconds of the syncer and its mergers, per 10^9 parameters merged. Between the
+Costs are CPU seconds of the syncer and its mergers, per 10^9 parameters merged. Between the
 merges, the same bytes go through plain blocking TLS sockets, which is the least that they can cost.
 Then a late learner downloads a fragment, and the syncer is killed and started again. Some tiles of
 the result are compared bit for bit with torch's.
@@ -190,10 +190,10 @@ def plain_tls(syncer: ScriptedSyncer) -> Iterator[Callable[[int], float]]:
 
 
 def ping(one: Scripted, stop: threading.Event, pid: int, found: list[tuple[float, float]]) -> None:
-    """Time pings, which the control thread answers: on the clock, and in the syncer's processor
+    """Time pings, which the control thread answers: on the clock, and in the syncer's CPU
     time, which leaves out waiting for a core.
     """
-    clock = (~pid << 3) | 2  # Linux's ID for the processor time of a process
+    clock = (~pid << 3) | 2  # Linux's ID for the CPU time of a process
     while not stop.wait(0.04):
         began_s, began_cpu_s = time.monotonic(), time.clock_gettime(clock)
         one.socket.ping().wait(WAIT_S)

@@ -7,7 +7,7 @@ Most of them are scripted threads of this process. Two are real learners in thei
     far      its round trip to the syncer takes 150 ms
     proxied  a proxy resets all its connections every 60 s
 
-The fragments are tiny, so the figures show the cost of the protocol, not that of the data. At the
+The fragments are tiny, so the results show the cost of the protocol, not that of the data. At the
 end one real learner is killed and the other is frozen, to see when the syncer notices.
 
 The scripted learners need most of a core themselves. On two cores, 512 learners are too many.
@@ -53,7 +53,7 @@ FAR, PROXIED = "far", "proxied"
 
 @dataclass(frozen=True)
 class Row:
-    """The figures for one number of learners."""
+    """The metrics for one number of learners."""
 
     M: int
     syncer_cores: float
@@ -149,7 +149,7 @@ def measure(M: int, seconds: float) -> Row:
         time.sleep(WARM_S)
         for one in scripted:
             one.rounds_s.clear()
-        first, looks = syncer.status(), []
+        first, polls = syncer.status(), []
         began_s, cpu_s, own_s = time.monotonic(), syncer.cpu_s(), time.process_time()
         reset_at_s = began_s
         while time.monotonic() < began_s + seconds:
@@ -157,12 +157,12 @@ def measure(M: int, seconds: float) -> Row:
                 links.act([1], "reset")
                 reset_at_s += RESET_S
             time.sleep(min(seconds, 12.0))
-            looks.append(syncer.status())
+            polls.append(syncer.status())
         took_s = time.monotonic() - began_s
         assert all(one.rounds_s for one in scripted), "a scripted learner has stopped"
-        assert looks[-1]["live"] + looks[-1]["busy"] == M, "a learner has dropped out"
+        assert polls[-1]["live"] + polls[-1]["busy"] == M, "a learner has dropped out"
         merged, live = (
-            looks[-1]["tally"][key] - first["tally"][key]
+            polls[-1]["tally"][key] - first["tally"][key]
             for key in ("learners_merged", "learners_live")
         )
         return Row(
@@ -172,7 +172,7 @@ def measure(M: int, seconds: float) -> Row:
             median(each for one in scripted for each in one.rounds_s),
             merged / live,
             {
-                name: sum(look["learners"][name]["merged_in"] for look in looks) / P / len(looks)
+                name: sum(poll["learners"][name]["merged_in"] for poll in polls) / P / len(polls)
                 for name in (FAR, PROXIED)
             },
             noticed_s(syncer, PROXIED, proxied, signal.SIGKILL),

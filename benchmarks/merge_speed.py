@@ -1,4 +1,4 @@
-"""What the parts of a merge cost, in processor seconds per 10^9 parameters, on one thread.
+"""What the parts of a merge cost, in CPU seconds per 10^9 parameters, on one thread.
 
 Four pseudo-gradients of one matrix of 4,096 x 4,096 are merged with each rule and codec: with the
 fused kernels and with torch alone. `lifted` costs more for wider

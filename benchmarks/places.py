@@ -3,7 +3,7 @@
     python benchmarks/places.py                 # 3 learners, two minutes per row
 
 The bucket is simulated in memory. Requests take as long as the row says, and writes twice as long.
-Like with a real bucket, learners look for news every half second. The costs are Amazon's prices for
+Like with a real bucket, learners poll for news every half second. The costs are Amazon's prices for
 the requests. All learners and the syncer are in one process, and pause between steps to leave each
 other enough time.
 """

@@ -107,7 +107,7 @@ def call_s(learner: Learner | Empty) -> float:
     return time.perf_counter() - begin_s
 
 
-def figures(times_s: Sequence[float], unit: float = 1e6) -> dict[str, float]:
+def summary(times_s: Sequence[float], unit: float = 1e6) -> dict[str, float]:
     p99 = quantiles(times_s, n=100)[98] if len(times_s) > 1 else times_s[0]
     plain = {"min": min(times_s), "median": median(times_s), "p99": p99, "max": max(times_s)}
     return {name: round(unit * value, 3) for name, value in plain.items()} | {"count": len(times_s)}
@@ -137,7 +137,7 @@ def nothing_due(num_calls: int) -> dict[str, Any]:
                     work.compute()
                     times[what].append(call_s(one))
         learner.close(5.0)
-    found = {what: figures(each) for what, each in times.items()}
+    found = {what: summary(each) for what, each in times.items()}
     for what, each in found.items():
         met = each["median"] <= NOTHING_AIM_US
         text = verdict(met, "median 20 us") if what == "step()" else ""
@@ -169,7 +169,7 @@ def in_an_island(num_calls: int) -> list[dict[str, float]]:
 
 
 def one_of_two(invite: str, num_calls: int) -> None:
-    """The program of each of the two processes. It prints its figures as JSON."""
+    """The program of each of the two processes. It prints its timings as JSON."""
     torch.distributed.init_process_group("gloo")
     work, times = Work(4, SMALL_NUMEL, 512), []
     learner = atoll.join(work.model, invite=invite, name="a")
@@ -179,7 +179,7 @@ def one_of_two(invite: str, num_calls: int) -> None:
         learner.step(tokens=1)
         times.append(time.thread_time() - begin_s)
     learner.close(5.0)
-    print(json.dumps(figures(times)))
+    print(json.dumps(summary(times)))
     torch.distributed.destroy_process_group()
 
 
@@ -214,12 +214,12 @@ def with_tensors(num_each: int) -> dict[str, Any]:
     found: dict[str, Any] = {"bytes": 4 * BIG_NUMEL}
     for what, aim in (("cut", CUT_AIM), ("install", INSTALL_AIM)):
         first, rest = ratios[what][:FIRST], ratios[what][FIRST:]
-        found[what] = {"ratio": figures(rest, 1), "first": [round(each, 2) for each in first]}
-        found[what]["ms"] = figures(times[what][FIRST:], 1e3)
+        found[what] = {"ratio": summary(rest, 1), "first": [round(each, 2) for each in first]}
+        found[what]["ms"] = summary(times[what][FIRST:], 1e3)
         text = verdict(median(rest) <= aim, f"median {aim:g}")
-        show(f"{what}, 32 MiB, over memcpy", figures(rest, 1), "times", text)
+        show(f"{what}, 32 MiB, over memcpy", summary(rest, 1), "times", text)
         print(f"{'':34} the first {FIRST}: {', '.join(f'{each:.1f}' for each in first)} times")
-    found["memcpy_ms"] = figures(times["memcpy"], 1e3)
+    found["memcpy_ms"] = summary(times["memcpy"], 1e3)
     show("memcpy", found["memcpy_ms"], "ms")
     return found
 
@@ -270,7 +270,7 @@ def train(learner: Learner, work: Work, seconds: float) -> list[float]:
 
 
 def report_trouble(times: dict[str, list[float]]) -> dict[str, Any]:
-    found = {what: figures(each, 1e3) for what, each in times.items()}
+    found = {what: summary(each, 1e3) for what, each in times.items()}
     quiet_max = max(each["max"] for what, each in found.items() if what.startswith("before"))
     for what, each in found.items():
         met = each["max"] <= quiet_max

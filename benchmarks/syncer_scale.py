@@ -10,7 +10,7 @@ from the end of a round until the merge is on disk. Small fragments (64 Ki param
 of the protocol, large ones (4 Mi) that of the data. There is no aim, because the result depends on
 the machine.
 
-    python benchmarks/syncer_scale.py [--quick] [--learners 2 4 8 16 32] [--seconds 12]
+    python benchreadings/syncer_scale.py [--quick] [--learners 2 4 8 16 32] [--seconds 12]
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SLICES = 3
 
 @dataclass(frozen=True)
 class Row:
-    """The figures for one M and one size of fragments."""
+    """The metrics for one M and one size of fragments."""
 
     size: str
     M: int
@@ -103,13 +103,13 @@ def measure(size: str, M: int, seconds: float) -> Row:
     with ScriptedSyncer({"protocol": protocol, "service": {"upload_idle_s": 300.0}}) as syncer:
         swarm = Swarm(syncer, M, SIZES[size])
         time.sleep(WARM_S)
-        marks = [Mark.of(syncer)]
+        readings = [Reading.of(syncer)]
         for _ in range(SLICES):
             time.sleep(seconds / SLICES)
-            marks.append(Mark.of(syncer))
+            readings.append(Reading.of(syncer))
         swarm.close()
-    rates = [marks[i + 1].merged_per_s(marks[i]) for i in range(SLICES)]
-    first, last = marks[0], marks[-1]
+    rates = [readings[i + 1].merged_per_s(readings[i]) for i in range(SLICES)]
+    first, last = readings[0], readings[-1]
     took_s, merges = last.at_s - first.at_s, last.merges - first.merges
     if not merges:
         raise SystemExit(f"nothing was merged in {seconds:g} s with {M} learners")
@@ -130,7 +130,7 @@ def measure(size: str, M: int, seconds: float) -> Row:
 
 
 @dataclass(frozen=True)
-class Mark:
+class Reading:
     """The syncer's counters at one time."""
 
     at_s: float
@@ -143,10 +143,10 @@ class Mark:
     cpu_own_s: float
 
     @staticmethod
-    def of(syncer: ScriptedSyncer) -> Mark:
+    def of(syncer: ScriptedSyncer) -> Reading:
         status = syncer.status()
         counts, tally = status["counts"], status["tally"]
-        return Mark(
+        return Reading(
             time.monotonic(),
             tally["learners_merged"],
             counts["merges"],
@@ -157,7 +157,7 @@ class Mark:
             time.process_time(),
         )
 
-    def merged_per_s(self, before: Mark) -> float:
+    def merged_per_s(self, before: Reading) -> float:
         return (self.pseudo_gradients - before.pseudo_gradients) / (self.at_s - before.at_s)
 
 

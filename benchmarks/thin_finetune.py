@@ -2,10 +2,10 @@
 
     python benchmarks/thin_finetune.py             # up to an hour on two cores
 
-Two sites fine-tune all of distilgpt2 with Hugging Face's Trainer and its default rate, under
-`atoll run` and with Atoll's default settings. One is beside the syncer and reads Python's manual.
-The other reads Python code, and its link needs 120 steps for a round in int4. That link follows
-the site's measured step time, so the result doesn't depend on this machine's speed.
+Two sites fine-tune all of distilgpt2 with Hugging Face's Trainer and its default learning rate,
+under `atoll run` and with Atoll's default settings. One is beside the syncer and reads Python's
+manual. The other reads Python code, and its link needs 120 steps for a round in int4. That link
+follows the site's measured step time, so the result doesn't depend on this machine's speed.
 
 A *gain* is how far the export's loss on held-out text is below the untrained model's. The exit
 code is 1 unless the thin link keeps 90% of the gain on both texts. It needs `make setup-extras`.

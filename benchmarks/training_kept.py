@@ -57,7 +57,7 @@ PACED_BUSY = 0.5
 
 @dataclass(frozen=True)
 class Stretch:
-    """Figures for some seconds of training."""
+    """Metrics for some seconds of training."""
 
     steps_per_s: float
     busy_cores: float

@@ -148,7 +148,7 @@ def show(row: Row) -> None:
 
 
 def on_a_thin_link(numel: int, repeats: int) -> list[dict[str, Any]]:
-    """Measure transfers over a link of 1 Gbit/s, as shares of its rate."""
+    """Measure transfers over a link of 1 Gbit/s, as shares of its bandwidth."""
     found = []
     with ScriptedSyncer({"protocol": PROTOCOL}, mbit_s=LINK_MBIT_S) as syncer:
         bench = Bench(syncer, numel)

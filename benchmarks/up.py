@@ -4,7 +4,7 @@
 
 * Speed: merged tokens per second of two SSH sites, beside the same run started by hand with an open
   port. The two take turns. The model has 2 million parameters, and a step sleeps for the time that
-  a GPU would take, so the figure shows delays, not competition for the processor.
+  a GPU would take, so the result shows delays, not competition for the CPU.
 * Healing: the time from `up` to the first merged work of all sites, and from each fault to the next
   merged work of the site that was hit. These come from one run of the tests in `tests/engines`.
 """

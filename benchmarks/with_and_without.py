@@ -55,7 +55,7 @@ LEAVE_S = 3.0
 
 @dataclass(frozen=True)
 class Stretch:
-    """Figures for some seconds of all learners together."""
+    """Metrics for some seconds of all learners together."""
 
     tokens_per_s: float
     busy_cores: float

@@ -50,9 +50,9 @@ def main() -> None:
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     paragraphs = [part for part in options.text.read_text().split("\n\n") if part.strip()]
-    rows = [tokenizer(part, truncation=True, max_length=128) for part in paragraphs]
+    samples = [tokenizer(part, truncation=True, max_length=128) for part in paragraphs]
     collate = DataCollatorForLanguageModeling(tokenizer, mlm=False)
-    held_out: DataLoader[Any] = DataLoader(rows, batch_size=8, collate_fn=collate)
+    held_out: DataLoader[Any] = DataLoader(samples, batch_size=8, collate_fn=collate)
     kept = options.out if options.out.exists() else options.model
     model = AutoModelForCausalLM.from_pretrained(kept)
     best, without_gain = judge(model, held_out), 0
@@ -61,7 +61,7 @@ def main() -> None:
     run = atoll.follow(model, invite=options.invite)
     for trained in run:
         loss = judge(model, held_out)
-        run.report(loss)  # for the run's page
+        run.report(loss)  # for the dashboard
         print(f"{trained:,} tokens: loss {loss:.3f}")
         without_gain += 1
         if loss < best:

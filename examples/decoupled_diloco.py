@@ -142,7 +142,7 @@ def train(model, optimizer_of, loss_of, recipe, num_ticks, is_stepping):
 
 
 class LanguageModel(nn.Module):
-    """A transformer with two layers. It returns its loss on rows of 33 bytes."""
+    """A transformer with two layers. It returns its loss on samples of 33 bytes."""
 
     def __init__(self):
         super().__init__()
@@ -151,22 +151,22 @@ class LanguageModel(nn.Module):
         self.layers = nn.ModuleList(nn.TransformerEncoderLayer(64, 2, 128, **layer) for _ in "ab")
         self.head = nn.Sequential(nn.LayerNorm(64), nn.Linear(64, 128))
 
-    def forward(self, rows):
-        x = self.embed(rows[:, :-1]) + self.embed_position.weight
+    def forward(self, samples):
+        x = self.embed(samples[:, :-1]) + self.embed_position.weight
         for layer in self.layers:
             x = layer(x, nn.Transformer.generate_square_subsequent_mask(32), is_causal=True)
-        return cross_entropy(self.head(x).flatten(0, 1), rows[:, 1:].flatten())
+        return cross_entropy(self.head(x).flatten(0, 1), samples[:, 1:].flatten())
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
     text = " ".join("".join(topics.values()).split()).encode("ascii", "ignore")
-    rows = torch.tensor(list(text)).unfold(0, 33, 32)
-    held_out, rows = rows[-500:], rows[:-500]
+    samples = torch.tensor(list(text)).unfold(0, 33, 32)
+    held_out, samples = samples[-500:], samples[:-500]
     run = train(
         LanguageModel(),
         lambda model: torch.optim.AdamW(model.parameters(), 3e-3, fused=True),
-        lambda model: (model(rows[torch.randint(len(rows), (8,))]), 8 * 32),
+        lambda model: (model(samples[torch.randint(len(samples), (8,))]), 8 * 32),
         ATOLL if "--atoll" in sys.argv else Recipe(),
         num_ticks=720,
         is_stepping=[lambda _: True] * 2 + [lambda t: t % 2, lambda t: not 200 < t < 400],

@@ -6,7 +6,7 @@ python examples/grpo.py --invite taught/run.invite --name site-a
 atoll watch taught --open
 
 Run the third command at a second site too, as site-b. The toy task takes minutes to learn on a
-CPU: continue a sentence with words that begin with "s". The run's page shows each site's reward.
+CPU: continue a sentence with words that begin with "s". The dashboard shows each site's reward.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def main() -> None:
     parser.add_argument("--invite", help="the run's invite; without it, this site trains alone")
     parser.add_argument("--name", help="a name that stays the same after a restart")
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--rate", type=float, default=1e-4, help="the first learning rate")
+    parser.add_argument("--rate", type=float, default=1e-4, help="the initial learning rate")
     parser.add_argument("--steps", type=int, default=400, help="unless the run has its own length")
     options = parser.parse_args()
 

@@ -15,13 +15,13 @@ from matplotlib.figure import Figure
 import atoll
 
 text = " ".join("".join(topics.values()).split()).encode("ascii", "ignore")
-rows = torch.tensor(list(text)).unfold(0, 33, 32)
+samples = torch.tensor(list(text)).unfold(0, 33, 32)
 task = atoll.Task(
     model=LanguageModel,
     optimizer=lambda model: torch.optim.AdamW(model.parameters(), 1e-2, fused=True),
-    data=rows[:-500],
+    data=samples[:-500],
     loss=lambda model, batch: model(batch),
-    score=lambda model: model(rows[-500:]),
+    score=lambda model: model(samples[-500:]),
     steps=400,
     batch_size=32,
     schedule=lambda progress: min(20 * progress, 1.0, 5 * (1 - progress)),

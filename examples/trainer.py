@@ -25,7 +25,7 @@ from transformers import (
 from atoll.integrations.transformers import AtollCallback  # atoll: one
 
 WINDOW = 64
-"""Tokens per row. Rows are short so that training is fast without a GPU."""
+"""Tokens per sample. Samples are short so that training is fast without a GPU."""
 
 
 def main() -> None:
@@ -36,7 +36,7 @@ def main() -> None:
     parser.add_argument("--text", type=Path, required=True, help="a file of text")
     parser.add_argument("--out", default="tuned-here", help="where Trainer saves")
     parser.add_argument("--lora", action="store_true", help="train adapters only")
-    parser.add_argument("--rate", type=float, default=1e-4, help="the first learning rate")
+    parser.add_argument("--rate", type=float, default=1e-4, help="the initial learning rate")
     parser.add_argument("--steps", type=int, default=400, help="unless the run has its own length")
     options = parser.parse_args()
 
@@ -51,7 +51,7 @@ def main() -> None:
         )
 
     ids = tokenizer(options.text.read_text(), verbose=False)["input_ids"]
-    rows = [{"input_ids": ids[at : at + WINDOW]} for at in range(0, len(ids), WINDOW)]
+    samples = [{"input_ids": ids[at : at + WINDOW]} for at in range(0, len(ids), WINDOW)]
     callbacks = []
     if options.invite:
         callbacks.append(AtollCallback(options.invite, options.name))  # atoll: two
@@ -67,7 +67,7 @@ def main() -> None:
             report_to="none",
         ),
         DataCollatorForLanguageModeling(tokenizer, mlm=False),
-        train_dataset=rows,
+        train_dataset=samples,
         processing_class=tokenizer,
         callbacks=callbacks,
     )

@@ -63,7 +63,7 @@ def picture() -> str:
     width, height = x(STEPS) + 16, TOP + 3 * ROW + 34
     dashed = 'stroke="#b45309" stroke-width="1.5" stroke-dasharray="4 3"'
     syncer = TOP + 2 * ROW
-    marks = ((0, "call"), (HALF, "cut"), (STEPS - HALF, "install"))
+    moments = ((0, "call"), (HALF, "cut"), (STEPS - HALF, "install"))
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:g} {height:g}" {LETTERS}>',
         f'<rect width="{width:g}" height="{height:g}" rx="8" fill="#fff"/>',
@@ -72,8 +72,8 @@ def picture() -> str:
         text(-0.15, syncer + 15, "syncer", "end"),
         bar(4.5, 5, syncer, MERGE, "merge"),
         text(4.4, syncer + 15, "waits for learner b", "end", 12),
-        *(line(at_s, TOP - 14, syncer + 26, dashed) for at_s, _ in marks),
-        *(text(at_s, TOP - 20, words, "middle") for at_s, words in marks),
+        *(line(at_s, TOP - 14, syncer + 26, dashed) for at_s, _ in moments),
+        *(text(at_s, TOP - 20, words, "middle") for at_s, words in moments),
         f'<rect x="{x(0):g}" y="{syncer + 44:g}" width="16" height="14" fill="{KEPT}"/>',
         text(0.25, syncer + 56, "training during the round, which goes into the next cut"),
         "</svg>\n",

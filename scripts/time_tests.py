@@ -1,4 +1,4 @@
-"""Measures the processor time of `make test`, in units of `python -c "import torch"`.
+"""Measures the CPU time of `make test`, in units of `python -c "import torch"`.
 
     make setup && .venv/bin/python scripts/time_tests.py
 
@@ -25,7 +25,7 @@ def busy_s() -> float:
 
 
 def cost_s(*command: str) -> float:
-    """The processor time of a command."""
+    """The CPU time of a command."""
     before_s = busy_s()
     subprocess.run(command, cwd=ROOT, check=True)
     return busy_s() - before_s

@@ -4,7 +4,7 @@
 
 It prints what each method needs from the link of one data centre, once by formula and once by
 counting bytes on a simulated network. The jobs are two of the paper's: 5 billion parameters and
-one second per step, at two data centres in bf16 or at eight in int4. Then it compares our figures
+one second per step, at two data centres in bf16 or at eight in int4. Then it compares our results
 with the published ones, and shows what a slow link does to a decoupled run. `bandwidth.md` explains
 the conventions.
 """
@@ -30,7 +30,7 @@ from harness import OTHERS, OURS, QUIET, THIRD, parser_of, picture, write_result
 
 WAITING: tuple[System, ...] = ("data-parallel", "diloco", "streaming")
 HEADROOM = 1.1
-"""Decoupled training is counted on links with this many times its average rate."""
+"""Decoupled training is counted on links with this many times its average bandwidth."""
 THIN_SHARES = (0.5, 0.75, 0.9, 1.0, 1.1, 1.25, 1.5, 2.0)
 
 
@@ -46,7 +46,7 @@ def main() -> None:
 
 
 def of_job(job: Job) -> dict[str, Any]:
-    """For each system: average, peak, the rate for each utilisation, and the counted rate."""
+    """For each system: average, peak, the bandwidth for each utilisation, and the counted one."""
     print(f"\n{job.num_sites} data centres, {job.precision}: Gbit/s per link and direction")
     shares = "".join(f"{share:8.0%}" for share in UTILISATIONS)
     print(f"{'':16}{'average':>8}{'peak':>8}{shares}{'counted':>9}")
@@ -83,7 +83,7 @@ def counted_of(job: Job, system: System, wanted: float) -> dict[str, float]:
 
 
 def the_published() -> list[dict[str, Any]]:
-    """The paper's table 13, with our figures below each row."""
+    """The paper's table 13, with our results below each row."""
     print(f"\n{'table 13, Gbit/s':32}" + "".join(f"{share:8.0%}" for share in UTILISATIONS))
     rows = []
     for row in TABLE_13:
@@ -97,7 +97,7 @@ def the_published() -> list[dict[str, Any]]:
 
 
 def on_thin_lines(job: Job) -> list[dict[str, float]]:
-    """A decoupled run with a remote syncer, on links with half to twice the average rate."""
+    """A decoupled run with a remote syncer, on links with half to twice the average bandwidth."""
     print("\ndecoupled on a thin line: Gbit/s, rounds in time, work merged, participation, waiting")
     rows = []
     for share in THIN_SHARES:

@@ -40,7 +40,7 @@ class Counted:
 
 @dataclass(frozen=True, slots=True)
 class Thin:
-    """A decoupled run on slow links. All figures but the rate are shares from 0 to 1.
+    """A decoupled run on slow links. All values but the bandwidth are shares from 0 to 1.
 
     `rounds`: merges, out of those that are due at full speed. `merged`: merged tokens, out of the
     trained ones. `participation`: merged learners, out of the live ones. `stall`: time spent
@@ -55,7 +55,7 @@ class Thin:
 
 
 def count(job: Job, system: System, bytes_s: float) -> Counted:
-    """Simulate a system on links with this rate, and count the bytes on the first one."""
+    """Simulate a system on links with this bandwidth, and count the bytes on the first one."""
     if system == "decoupled":
         return _count_decoupled(job, bytes_s)
     return _count_ring(Ring(job, bytes_s), job, system)
@@ -89,7 +89,7 @@ class WindowedLane(Lane):
 
 
 def decoupled_world(job: Job, bytes_s: float) -> World:
-    """Equally fast learners, one per data centre, on links with this rate in both directions."""
+    """Equally fast learners, one per data centre, on links with this bandwidth each way."""
     link = Link(delay_s=0.01, up_bytes_s=bytes_s, down_bytes_s=bytes_s)
     islands = [
         SiteSpec(f"site-{number}", job.step_s, 0.0, link, joins_at_s=0.01 * number)

@@ -2,8 +2,8 @@
 
 Conventions, the same everywhere:
 
-* A *link* connects one data centre. Each direction has the full rate. Only the data itself counts:
-  no headers, no acknowledgements, no latency.
+* A *link* connects one data centre. Each direction has the full bandwidth. Only the data itself
+  counts: no headers, no acknowledgements, no latency.
 * *Compute utilisation* is compute time / (compute + stall).
 * *data-parallel*: a ring all-reduce of the gradient after every step. It sends 2 (D - 1) / D times
   the gradient's bytes and receives as many. This can overlap with the backward pass, which is two
@@ -14,11 +14,12 @@ Conventions, the same everywhere:
 * *decoupled*: learners send differences to a syncer and receive versions. Per learner and direction
   this takes the bytes of all fragments / (H * step time). Nobody waits for the link, so the
   utilisation is always 1. A slow link delays merges instead. So here the "needed bandwidth" is the
-  rate at which that share of the rounds is on time. The syncer is elsewhere, so all bytes leave.
+  bandwidth at which that share of the rounds is on time. The syncer is elsewhere, so all bytes
+  leave.
 
 Sizes are those of the real codecs, including the scales of int8 and int4.
 
-`TABLE_13` has the paper's figures. They rest on other assumptions: see `Row.papers_way`.
+`TABLE_13` has the paper's results. They rest on other assumptions: see `Row.papers_way`.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class Need:
 
 
 def need_of(job: Job, system: System) -> Need:
-    """Average and peak at full speed, and the rate needed for each utilisation."""
+    """Average and peak at full speed, and the bandwidth needed for each utilisation."""
     needed = {each: needed_bytes_s(job, system, each) for each in UTILISATIONS}
     return Need(system, average_bytes_s(job, system), peak_bytes_s(job, system), needed)
 
@@ -97,7 +98,7 @@ def average_bytes_s(job: Job, system: System) -> float:
 
 
 def peak_bytes_s(job: Job, system: System) -> float:
-    """The rate in the busiest step, if nobody waits and transfers are spread evenly.
+    """The bandwidth in the busiest step, if nobody waits and transfers are spread evenly.
 
     DiLoCo exchanges everything within one step. A streamed fragment takes until the next one is
     due, or tau steps if that is shorter.
@@ -113,7 +114,7 @@ def peak_bytes_s(job: Job, system: System) -> float:
 
 
 def utilisation(job: Job, system: System, bytes_s: float) -> float:
-    """Compute time / (compute + stall) on a link with this rate. Decoupled: rounds on time."""
+    """Compute time / (compute + stall) on a link with this bandwidth. Decoupled: rounds on time."""
     step_s = job.step_s
     if system == "data-parallel":
         transfer_s = job.ring_share * job.gradient_bytes / bytes_s
@@ -129,7 +130,7 @@ def utilisation(job: Job, system: System, bytes_s: float) -> float:
 
 
 def needed_bytes_s(job: Job, system: System, wanted: float) -> float:
-    """The lowest rate with which `utilisation` is at least `wanted`."""
+    """The lowest bandwidth with which `utilisation` is at least `wanted`."""
     low, high = 1.0, 1.0
     while utilisation(job, system, high) < wanted:
         high *= 2
@@ -152,7 +153,7 @@ def _out_share(job: Job, system: System) -> float:
     return 1.0 if system == "decoupled" else job.ring_share
 
 
-# ---------------------------------------------------------------- the published figures
+# ---------------------------------------------------------------- the published results
 
 PAPERS_H, OVERLAPPED_STEPS = 100, 36
 """The table's rounds, and how many of their steps hide a transfer. The paper trains with H = 24."""
@@ -186,7 +187,7 @@ class Row:
         return [_as_printed(self._papers_rate(step_s, wanted)) for wanted in UTILISATIONS]
 
     def _papers_rate(self, step_s: float, wanted: float) -> float:
-        """A search that stops early. That is why the table has odd figures, such as 195 and 391."""
+        """A search that stops early. That is why the table has odd numbers, such as 195 and 391."""
         low, high = SEARCHED_GBIT_S
         while True:
             gbit_s = (low + high) / 2

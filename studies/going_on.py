@@ -83,12 +83,12 @@ def main() -> int:
     arguments = parser_of(__doc__).parse_args()
     texts = [f"Dictionary entry: {text}." for text in definitions()]
     random.Random(0).shuffle(texts)
-    held_out, rows = texts[:NUM_HELD_OUT], [{"text": text} for text in texts[NUM_HELD_OUT:]]
+    held_out, samples = texts[:NUM_HELD_OUT], [{"text": text} for text in texts[NUM_HELD_OUT:]]
     results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="atoll-going-on-") as folder:
         work = Path(folder, "work")
         (work / "data").mkdir(parents=True)
-        (work / "data" / "train.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        (work / "data" / "train.jsonl").write_text("\n".join(map(json.dumps, samples)))
         save_untrained_model(work / "untrained")
         for case, first in (("lora", MODEL), ("new", work / "untrained")):
             whole, _ = train(work, case, has_break=False)

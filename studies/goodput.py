@@ -1,4 +1,4 @@
-"""Goodput of five ways of training on chips that fail, compared with the published figures.
+"""Goodput of five ways of training on chips that fail, compared with the published results.
 
     python studies/goodput.py                    the grid, from 150 thousand to 2.4 million chips
     python studies/goodput.py --constants        published cells under other constants than ours
@@ -123,7 +123,7 @@ def name_of(row: Row) -> str:
 
 @dataclass(frozen=True)
 class Cell:
-    """One result. `published` is NaN if there is no published figure for it."""
+    """One result. `published` is NaN if there is no published result for it."""
 
     row: Row
     chips: int
@@ -177,7 +177,7 @@ def grid(days: float, seed: int) -> list[Cell]:
 
 
 def draw(cells: list[Cell]) -> None:
-    """Draw a heat map of our figures, with the published ones below them."""
+    """Draw a heat map of our results, with the published ones below them."""
     with picture("goodput_grid", (10.5, 5.6)) as figure:
         axes = figure.subplots()
         shares = [100 * cell.result.goodput.mean for cell in cells]
@@ -201,7 +201,7 @@ def draw(cells: list[Cell]) -> None:
             axes.axhline(edge - 0.5, color="white", linewidth=4 if edge in (2, 4) else 1)
         title = "Goodput in %: simulated with Atoll's cores"
         axes.set_title(title, loc="left", fontsize=14, pad=26)
-        words = "below, where there is one: the published figure"
+        words = "below, where there is one: the published result"
         axes.text(0, 1.02, words, transform=axes.transAxes)
 
 

@@ -45,7 +45,7 @@ def parser_of(doc: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--write", action="store_true", help="store figures and pictures")
+    parser.add_argument("--write", action="store_true", help="store results and pictures")
     return parser
 
 
@@ -67,18 +67,18 @@ class Runs:
         self._path = HERE / "results" / f"{study}.jsonl"
 
     def stored(self, case: str, method: str) -> dict[int, dict[str, float]]:
-        """The figures of each seed so far."""
+        """The metrics of each seed so far."""
         lines = self._path.read_text().splitlines() if self._path.exists() else []
         runs = sorted((run for run in map(json.loads, lines) if run[:2] == [case, method]), key=str)
-        return {seed: figures for _, _, seed, figures in runs}
+        return {seed: metrics for _, _, seed, metrics in runs}
 
     def get(
         self, case: str, method: str, seed: int, run: Callable[[], dict[str, float]]
     ) -> dict[str, float]:
-        """A run's figures. It only runs if none are stored."""
+        """A run's metrics. It only runs if none are stored."""
         if seed not in self.stored(case, method):
-            figures = {name: round(value, 4) for name, value in run().items()}
-            line = json.dumps([case, method, seed, figures])
+            metrics = {name: round(value, 4) for name, value in run().items()}
+            line = json.dumps([case, method, seed, metrics])
             with self._path.open("a") as file:
                 print(line, file=file)
             print(line, flush=True)
@@ -86,7 +86,7 @@ class Runs:
         return self.stored(case, method)[seed]
 
 
-def figures_of(run: Simulation) -> dict[str, float]:
+def metrics_of(run: Simulation) -> dict[str, float]:
     """`bits` are those of one direction, for a parameter and a step of a site."""
     site_steps = sum(run.site_steps) / len(run.site_steps)
     return {

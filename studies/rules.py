@@ -88,7 +88,7 @@ def without(power: str, has_rule: bool) -> AbstractContextManager[object]:
 
 
 def fine_tuned(seed: int, has_rule: bool) -> Result:
-    """MiniLM at four sites with whole batches, at the rate at which one machine does best."""
+    """MiniLM at four sites with whole batches, at one machine's best learning rate."""
     with without("momentum_power", has_rule):
         return result_of(Encoder().at(4e-4, 96, accumulation=1), [SITE] * 4, seed=seed)
 

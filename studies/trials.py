@@ -1,4 +1,4 @@
-"""The figures that a short run is told, from the stored runs of two studies.
+"""The results that Atoll quotes to warn a short run, from the stored runs of two studies.
 
     python studies/trials.py    # prints the tables of src/atoll/core/quality.py
 
@@ -18,19 +18,19 @@ from same_config.tasks import EncoderWithSgd
 
 
 def measured() -> Iterator[tuple[bool, dict[str, float], float]]:
-    """Whether the model was new, a run's figures, and its result in percent."""
+    """Whether the model was new, a run's metrics, and its result in percent."""
     for run in (*fine_tuning.lengths(), *fine_tuning.sites()):
         if run.method == "default" and run.kind is not EncoderWithSgd:
-            for seed, figures in run.stored().items():
-                yield False, figures | {"sites": run.num_sites}, 100 * run.share(seed)
+            for seed, metrics in run.stored().items():
+                yield False, metrics | {"sites": run.num_sites}, 100 * run.share(seed)
     for case in trial_cases():
-        for figures, percent in above_baseline(case):
-            yield True, figures | {"sites": case.num_sites}, percent
+        for metrics, percent in above_baseline(case):
+            yield True, metrics | {"sites": case.num_sites}, percent
 
 
 def above_baseline(case: Case) -> Iterator[tuple[dict[str, float], float]]:
-    for seed, figures in pre_training.RUNS.stored(case.name, "default").items():
-        yield figures, 100 * (figures["score"] / pre_training.goal_of(case, seed) - 1)
+    for seed, metrics in pre_training.RUNS.stored(case.name, "default").items():
+        yield metrics, 100 * (metrics["score"] / pre_training.goal_of(case, seed) - 1)
 
 
 def round_trials() -> dict[int, float]:
@@ -43,8 +43,8 @@ def round_trials() -> dict[int, float]:
 def trials() -> tuple[Trial, ...]:
     """Runs count as one trial if their rounds differ by less than a fifth."""
     results: dict[Extent, list[int]] = {}
-    for is_new, figures, percent in measured():
-        sizes = (round(figures[key]) for key in ("sites", "site_steps", "rounds"))
+    for is_new, metrics, percent in measured():
+        sizes = (round(metrics[key]) for key in ("sites", "site_steps", "rounds"))
         extent = Extent(is_new, *sizes)
         same = (
             known

@@ -8,21 +8,21 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }}: nothing is merged"
-          description: "The reason is the first line of the run's page and of `atoll watch`."
+          description: "The reason is the first line of the dashboard and of `atoll watch`."
       - alert: AtollSiteMissing
         expr: atoll_sites_missing > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} of the run's sites are missing"
-          description: "The run's page and `atoll watch` say which ones and why. If a site won't come back: atoll remove RUN SITE"
+          description: "The dashboard and `atoll watch` say which ones and why. If a site won't come back: atoll remove RUN SITE"
       - alert: AtollDegraded
         expr: (atoll_health{state="degraded"} == 1) unless on (instance) (atoll_sites_missing > 0)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: the run needs attention"
-          description: "The reason is the first line of the run's page and of `atoll watch`."
+          description: "The reason is the first line of the dashboard and of `atoll watch`."
       - alert: AtollSyncerSilent
         expr: up{job="atoll"} == 0
         for: 1m

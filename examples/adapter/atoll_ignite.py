@@ -91,7 +91,7 @@ def join(trainer: Any, site: atoll.Site, create: Callable[..., Any], asked: dict
 
     def update(engine: Any, batch: Any) -> Any:
         site.begin_batch(batch)
-        # To the last batch of the config's step, where one machine would apply the rate.
+        # To the last batch of the config's step, where one machine would apply the learning rate.
         step = int(site.learner.progress * job.total_steps) + 1
         advance_schedules(min(step * whole, last_iteration))
         output = own_update(engine, batch)

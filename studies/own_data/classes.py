@@ -77,7 +77,7 @@ ROWS = (
 
 
 def with_wrong_labels(task: Any, rows: Tensor) -> None:
-    """Train on random labels for every other one of these rows."""
+    """Train on random labels for every other one of these samples."""
     labels, dice = task.labels.clone(), torch.Generator().manual_seed(0)
     labels[rows[::2]] = torch.randint(int(labels.max()) + 1, rows[::2].shape, generator=dice)
     own = copy.copy(task)

@@ -51,7 +51,7 @@ class Problem:
         """In the order in which they step."""
         raise NotImplementedError
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
         """The training loss on these examples."""
         raise NotImplementedError
 
@@ -133,8 +133,8 @@ class Classifier(Problem):
     def optimizers(self, model: Any) -> list[Optimizer]:
         return [AdamW(model[1:].parameters(), 2e-3, fused=True)]
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        return cross_entropy(model(self.features[rows]), self.labels[rows])
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        return cross_entropy(model(self.features[indices]), self.labels[indices])
 
     def score(self, model: Any) -> float:
         features, labels = self.held_out
@@ -195,9 +195,9 @@ class Lora(Problem):
             AdamW([each for each in model.parameters() if each.requires_grad], 3e-3, fused=True)
         ]
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        logits = self.base.ln_f(model(self.hidden[rows])) @ self.head.T
-        return cross_entropy(logits.flatten(0, 1), self.targets[rows].flatten())
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        logits = self.base.ln_f(model(self.hidden[indices])) @ self.head.T
+        return cross_entropy(logits.flatten(0, 1), self.targets[indices].flatten())
 
     def score(self, model: Any) -> float:
         return float(self.loss(model, torch.arange(len(self.parts), len(self.hidden))))
@@ -229,8 +229,8 @@ class NewModel(Problem):
     def rate(self, progress: float) -> float:
         return learning_rate_factor(progress, self.OPTIMIZER)
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        loss: Tensor = model(self.windows[rows, :-1], self.windows[rows, 1:])[1]
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        loss: Tensor = model(self.windows[indices, :-1], self.windows[indices, 1:])[1]
         return loss
 
     def score(self, model: Any) -> float:
@@ -283,9 +283,9 @@ class Gan(Problem):
         judge = nn.Sequential(first, nn.ReLU(), nn.Linear(64, 10))
         optimizer = Adam(judge.parameters(), 3e-3)
         with torch.enable_grad():
-            for rows in torch.randint(len(digits), (400, 64)):
+            for indices in torch.randint(len(digits), (400, 64)):
                 optimizer.zero_grad()
-                torch.autograd.backward(cross_entropy(judge(images[rows]), digits[rows]))
+                torch.autograd.backward(cross_entropy(judge(images[indices]), digits[indices]))
                 optimizer.step()
         return images.view(-1, 1, 28, 28), digits, (first.weight.detach(), first.bias.detach())
 
@@ -312,11 +312,11 @@ class Gan(Problem):
     def task(self, **changes: Any) -> atoll.Task:
         return super().task(update=self._update, **changes)
 
-    def _update(self, model: Any, optimizers: list[Optimizer], rows: Tensor) -> None:
+    def _update(self, model: Any, optimizers: list[Optimizer], indices: Tensor) -> None:
         critic, generator = model
-        fake = generator(torch.randn(len(rows), 32, 1, 1))
+        fake = generator(torch.randn(len(indices), 32, 1, 1))
         model.zero_grad()
-        wrong = softplus(-critic(self.images[rows])) + softplus(critic(fake.detach()))
+        wrong = softplus(-critic(self.images[indices])) + softplus(critic(fake.detach()))
         torch.autograd.backward(wrong.mean())
         optimizers[0].step()
         torch.autograd.backward(softplus(-critic(fake)).mean(), inputs=list(generator.parameters()))

@@ -75,7 +75,7 @@ class Case:
 
 
 def decoder(model: Decoder, special: str = "", sites: Sites = EIGHT, **others: Any) -> Case:
-    """A case with a decoder. Its rate is still to be tuned."""
+    """A case with a decoder. Its learning rate is still to be tuned."""
     name = f"{model.name}, {special}" if special else model.name
     return Case(name, partial(replace, model), sites, **others)
 
@@ -144,7 +144,7 @@ def round_cases() -> list[Case]:
 
 
 def short_cases() -> list[Case]:
-    """So that a run with few steps or rounds has a figure for its number of sites."""
+    """So that a run with few steps or rounds has a result for its number of sites."""
     cases = []
     for M in (2, 4, 8):
         cases += [at_sites(M, Decoder(budget_steps=120))]
@@ -153,12 +153,12 @@ def short_cases() -> list[Case]:
 
 
 def trial_cases() -> list[Case]:
-    """Those whose figures a short run is told (`trials.py`)."""
+    """The cases whose results Atoll quotes to warn a short run (`trials.py`)."""
     return typical_cases() + round_cases() + short_cases()
 
 
 def round_trial_cases() -> dict[int, Case]:
-    """Those that `atoll plan` shows, by their rounds."""
+    """The cases that `atoll plan` shows, by their rounds."""
     model = Decoder()
     return {4: with_rounds_of(4, model), 12: decoder(model), 48: with_rounds_of(48, model)}
 

@@ -3,7 +3,7 @@
     python studies/recipe/real.py [--write]
 
 This is the first typical case of `study.py` with real processes, an unedited trainer and default
-settings. The sites sleep in each step. Otherwise they would leave the syncer no processor time, and
+settings. The sites sleep in each step. Otherwise they would leave the syncer no CPU time, and
 it would lengthen the rounds. It takes ten minutes on two idle cores, and needs the extra `hf`.
 """
 
@@ -34,7 +34,7 @@ SFT = f"{Path(trl.__file__).parent}/scripts/sft.py --config sft.yaml"
 
 
 def write_inputs(task: Decoder, folder: Path) -> None:
-    """A Llama with the study's random weights, its rows as tokens, and the trainer's config."""
+    """A Llama with the study's random weights, its samples as tokens, and the trainer's config."""
     torch.manual_seed(0)
     ours: Any = task.model()
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**to_hf_config(ours.settings)))
@@ -44,8 +44,8 @@ def write_inputs(task: Decoder, folder: Path) -> None:
     tokenizer = tokenizers.Tokenizer(vocabulary)
     wrapped = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="0")
     wrapped.save_pretrained(folder / "new")
-    rows = english()[0][: task.budget_steps * task.batch_size].tolist()
-    datasets.Dataset.from_dict({"input_ids": rows}).to_parquet(folder / "data" / "train.parquet")
+    samples = english()[0][: task.budget_steps * task.batch_size].tolist()
+    datasets.Dataset.from_dict({"input_ids": samples}).to_parquet(folder / "data" / "train.parquet")
     cooldown = {"num_decay_steps": int(COOLDOWN * task.budget_steps), "decay_type": "linear"}
     config = {
         "model_name_or_path": "new",

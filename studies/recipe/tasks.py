@@ -26,7 +26,7 @@ WARMUP, COOLDOWN = 0.05, 0.2
 
 @functools.cache
 def english() -> tuple[Tensor, Tensor]:
-    """WordNet's definitions as rows of tokens: for training, and held out."""
+    """WordNet's definitions as samples, one per row of tokens: for training, and held out."""
     rows = cached("English", _encode_english).long().unfold(0, CONTEXT + 1, CONTEXT)
     return rows[NUM_HELD:], rows[:NUM_HELD]
 
@@ -102,7 +102,7 @@ compiled_loss = torch.compile(_loss, dynamic=False)
 @dataclass
 class Decoder(Problem):
     """Atoll's Llama-style decoder with two layers, a BPE vocabulary, the customary betas, and a
-    warmup-stable-decay schedule. In 2,000 steps it reads no row twice.
+    warmup-stable-decay schedule. In 2,000 steps it reads no sample twice.
     """
 
     optimizer: Literal["adamw", "muon"] = "adamw"
@@ -156,8 +156,8 @@ class Decoder(Problem):
     def rate(self, progress: float) -> float:
         return min(progress / WARMUP, 1.0, (1 - progress) / COOLDOWN)
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        return compiled_loss(model, self.rows[rows])
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        return compiled_loss(model, self.rows[indices])
 
     def score(self, model: Any) -> float:
         return fmean(float(_loss(model, rows, 0.0)) for rows in torch.split(self.held_out, 100))

@@ -1,4 +1,4 @@
-"""A training script that knows nothing of Atoll, and writes down which rows it trains on."""
+"""A training script that knows nothing of Atoll, and writes down which samples it trains on."""
 
 import argparse
 import os
@@ -22,7 +22,7 @@ BATCH_SIZE, BATCHES_PER_STEP = 4, 2
 
 
 class Model(nn.Module):
-    """Takes `batch_s` for a batch, and writes down its rows."""
+    """Takes `batch_s` for a batch, and writes down its samples."""
 
     def __init__(self) -> None:
         super().__init__()

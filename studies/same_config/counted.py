@@ -1,7 +1,7 @@
 """Runs an unedited script, and notes what it trains on: `counted.py FILE MODEL script.py ...`.
 
-FILE gets a line for each batch that goes through the class MODEL in training: its rows, the clock,
-and the process's processor time. With ROW_S in the environment, each row also takes that long.
+FILE gets a line for each batch that goes through the class MODEL in training: its size, the clock,
+and the process's CPU time. With ROW_S in the environment, each sample also takes that long.
 """
 
 import os

@@ -1,9 +1,9 @@
-"""Does one epoch read each row once? Real trainers at sites of different speeds, with `atoll up`.
+"""Does one epoch read each sample once? Real trainers at fast and slow sites, with `atoll up`.
 
     python studies/same_config/epochs.py [--write]
 
-The sites run `count_rows.py`. The exit code is 1 if a run misses more than 5% of the rows. It needs
-the extras `hf` and `lightning`, and takes about five minutes.
+The sites run `count_rows.py`. The exit code is 1 if a run misses more than 5% of the samples. It
+needs the extras `hf` and `lightning`, and takes about five minutes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CASES = {
 
 
 def rows_read(trainer: str, sites: list[tuple[str, float, int]], work: Path) -> list[list[str]]:
-    """Do a run. Returns the rows that each site has trained on."""
+    """Do a run. Returns the samples that each site has trained on."""
     shutil.copy(Path(__file__).with_name("count_rows.py"), work)
     tables, files = [], []
     for number, (launcher, batch_s, workers) in enumerate(sites):
@@ -63,7 +63,7 @@ def main() -> int:
             "rows by site": [len(rows) for rows in by_site],
             "missed": round(1 - len(counts) / NUM_ROWS, 3),
             "read twice": round(sum(count > 1 for count in counts.values()) / NUM_ROWS, 3),
-            # Calculated, for sites that read as many rows, but shuffle by themselves.
+            # Calculated, for sites that read as many samples, but shuffle by themselves.
             "missed alone": round(math.prod(1 - len(rows) / NUM_ROWS for rows in by_site), 3),
         }
         print(f"{name}: {results[name]}", flush=True)

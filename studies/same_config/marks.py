@@ -1,8 +1,8 @@
-"""What marks do to a loop's time and to its model. Prints the table in the docs.
+"""What placeholders do to a loop's time and to its model. Prints the table in the docs.
 
     python studies/same_config/marks.py [--write]
 
-The tasks and the figures are those of `slices.py`. It takes five minutes, and needs the same.
+The tasks and the metrics are those of `slices.py`. It takes five minutes, and needs the same.
 """
 
 from __future__ import annotations
@@ -35,13 +35,15 @@ def main() -> None:
     torch.set_num_threads(1)
     results = {}
     for name, task in {"head": Head(), "BatchNorm": BatchNorm()}.items():
-        for mark, num_sites, slowness in product(("batch", "length"), (2, 4), (1, 2)):
-            label = f"{name}, {mark}, {num_sites} sites, speeds of {slowness}:1"
-            results[label] = measured(task, loops(num_sites, slowness, loop=f"marked {mark}"))
+        for placeholder, num_sites, slowness in product(("batch", "length"), (2, 4), (1, 2)):
+            label = f"{name}, {placeholder}, {num_sites} sites, speeds of {slowness}:1"
+            results[label] = measured(
+                task, loops(num_sites, slowness, loop=f"marked {placeholder}")
+            )
             print(label, results[label], flush=True)
-        for mark in ("batch", "length"):
-            label = f"{name}, {mark}, 2 sites, one after the other"
-            results[label] = measured(task, one_after_the_other(loop=f"marked {mark}"))
+        for placeholder in ("batch", "length"):
+            label = f"{name}, {placeholder}, 2 sites, one after the other"
+            results[label] = measured(task, one_after_the_other(loop=f"marked {placeholder}"))
             print(label, results[label], flush=True)
     if arguments.write:
         write_results("same_config_marks", results)

@@ -8,7 +8,7 @@ Python that has Atoll, those libraries, torchvision, peft, datasets and mlxtend,
 `wordnet-base`. Everything is real, and has default settings. It takes 40 minutes on two cores.
 
 The exit code is 1 unless the export, and what each site has saved, keep 90% of one machine's gain
-in held-out loss, and the sites have trained on 97 to 110% of its rows.
+in held-out loss, and the sites have trained on 97 to 110% of its samples.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ CLM = Script(
 
 @dataclass(frozen=True)
 class Case:
-    """`row_s` makes each row take so long at each site; the first is also one machine's."""
+    """`row_s` makes each sample take so long at each site; the first is also one machine's."""
 
     script: Script
     row_s: tuple[float, ...] = (0, 0)
@@ -151,7 +151,7 @@ def kill_after(up: subprocess.Popen[bytes], rows: Path, num_steps: int) -> None:
 
 
 def result_of(case: Case, scripts: Path, name: str) -> dict[str, Any]:
-    """Shares of one machine's gain, rows and speed, and the processor time of a step."""
+    """Shares of one machine's gain, samples and speed, and the CPU time of a step."""
     one, sites = alone(case, scripts), together(case, scripts, name)
     loss_of = case.script.loss_of
     before, goal = loss_of(None), loss_of(one)

@@ -3,7 +3,7 @@
     python studies/same_config/slices.py [--write]
 
 The training and the merges are real, and Atoll's own cores decide what happens, in simulated time:
-a step takes as long as its rows need. Each figure is the share of one machine's gain in held-out
+a step takes as long as its samples need. Each result is the share of one machine's gain in held-out
 loss, as the mean of three seeds. It takes ten minutes, and needs what `own_data/study.py` needs.
 """
 
@@ -77,8 +77,8 @@ class Contrastive(Mlp):
         upper, lower = normalize(model[0](images[:, :98])), normalize(model[1](images[:, 98:]))
         return cross_entropy(10 * upper @ lower.T, torch.arange(len(images)))
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        return self._matching(model, self.features[rows])
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        return self._matching(model, self.features[indices])
 
     def score(self, model: Any) -> float:
         return float(self._matching(model, self.held_out[0]))
@@ -96,8 +96,8 @@ def measured(problem: Problem, make: Maker, batch_rows: int = BATCH_ROWS) -> dic
         shares.append((before - curve.score) / (before - goal))
         speeds.append(NUM_STEPS * SITE.step_s / curve.seconds[-1])
         trained.append(curve.steps[-1] / NUM_STEPS)
-    figures = {"gain": shares, "speed": speeds, "rows": trained}
-    return {name: round(fmean(values), 3) for name, values in figures.items()}
+    metrics = {"gain": shares, "speed": speeds, "rows": trained}
+    return {name: round(fmean(values), 3) for name, values in metrics.items()}
 
 
 def loops(num_sites: int, slowness: float = 1.0, least_rows: int = 2, **changes: Any) -> Maker:
@@ -116,7 +116,7 @@ def restarted(task: atoll.Task, seed: int) -> Simulation:
 
 
 def survivor(factor: float) -> Maker:
-    """A trainer that is left alone with a quarter of the batch, at this times the config's rate."""
+    """A lone trainer with a quarter of the batch, at `factor` times the config's learning rate."""
 
     def make(task: Any, seed: int) -> Simulation:
         scaled = replace(task, loop="trainer", schedule=lambda at: factor * task.schedule(at))

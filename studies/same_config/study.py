@@ -3,9 +3,9 @@
     python studies/same_config/study.py                   # the tables, from the stored results
     python studies/same_config/study.py --queue lengths   # first do that group's missing runs
 
-All runs are those of `atoll.simulate`, with an accumulation of 8. One machine's best rate is found
-for each length, in steps of 2. The groups take about an hour each on one core. They need the extra
-`hf`, Debian's `wordnet-base`, and Python's own tests.
+All runs are those of `atoll.simulate`, with an accumulation of 8. One machine's best learning rate
+is found for each length, in steps of 2. The groups take about an hour each on one core. They need
+the extra `hf`, Debian's `wordnet-base`, and Python's own tests.
 
 The rule for the group `cures`, written down before its first run: a candidate replaces the default
 if it gains at least five points somewhere, and loses at most two anywhere, as the mean of two
@@ -29,14 +29,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 
 import atoll
-from harness import SEEDS, Runs, figures_of, thin_link
+from harness import SEEDS, Runs, metrics_of, thin_link
 from same_config.tasks import EncoderWithSgd, FineTune, Head, Lora
 
 Kind = Any
 """A subclass of `FineTune`."""
 RUNS = Runs("same_config")
 FIRST_RATES = {Head: 8e-4, Lora: 8e-3, EncoderWithSgd: 0.1}
-"""Where the search for the best rate begins."""
+"""Where the search for the best learning rate begins."""
 LENGTHS = (30, 60, 120, 500)
 LONG = 1000
 """For eight sites, which need more steps."""
@@ -68,7 +68,7 @@ def alone(kind: Kind, steps: int, rate: float, seed: int) -> dict[str, float]:
 
 @cache
 def best_rate(kind: Kind, steps: int) -> float:
-    """A rate that beats its half and its double on one machine, with the first seed."""
+    """A learning rate that beats its half and its double on one machine, with the first seed."""
 
     def loss(rate: float) -> float:
         return alone(kind, steps, rate, 0)["score"]
@@ -86,7 +86,7 @@ class Run:
     kind: Kind
     steps: int
     is_low: bool = False
-    """Whether the config has a quarter of the best rate."""
+    """Whether the config has a quarter of the best learning rate."""
     num_sites: int = 4
     special: str = ""
     method: str = "default"
@@ -112,7 +112,7 @@ class Run:
         if self.special == "thin links":  # a round takes as long as twelve whole batches
             site = thin_link(replace(SITE, overhead_s=0), task, 12 * SITE.step_s)
         sites, settings = [site] * self.num_sites, METHODS[self.method]
-        return figures_of(atoll.simulate(task, sites, settings=settings, seed=seed, num_scores=1))
+        return metrics_of(atoll.simulate(task, sites, settings=settings, seed=seed, num_scores=1))
 
     def stored(self) -> dict[int, dict[str, float]]:
         return RUNS.stored(self.name, self.method)

@@ -1,5 +1,6 @@
 """Fine-tunes of real pretrained models, with the defaults of Hugging Face's Trainer: AdamW without
-weight decay, clipping at 1, and a rate that falls linearly. A tenth of the steps are a warm-up.
+weight decay, clipping at 1, and a learning rate that falls linearly. A tenth of the steps are a
+warm-up.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from own_data.tasks import PER_KIND, Problem, definitions
 
 
 class FineTune(Problem):
-    """Its rate and its length are the config's."""
+    """Its learning rate and its length are the config's."""
 
     budget_steps = 0
 
@@ -71,8 +72,10 @@ class Encoder(FineTune):
         trained: nn.Module = model.train()
         return trained
 
-    def loss(self, model: Any, rows: Tensor) -> Tensor:
-        loss: Tensor = model(self.ids[rows], self.mask[rows], labels=self.labels[rows]).loss
+    def loss(self, model: Any, indices: Tensor) -> Tensor:
+        loss: Tensor = model(
+            self.ids[indices], self.mask[indices], labels=self.labels[indices]
+        ).loss
         return loss
 
     def score(self, model: Any) -> float:

@@ -18,13 +18,13 @@ if TYPE_CHECKING:  # it needs the extras, and the test of the README has none
 
 PAGE = HERE.parents[1] / "docs" / "trainers.md"
 README = HERE.parents[1] / "README.md"
-RESULTS = ("trainer", "result", "rows at each site", "different rows", "gain: export / own files")
-DETAILS = ("trainer", "versions", "example", "replaced", "rows", "loss alone", "rounds")
+RESULTS = ("trainer", "result", "samples per site", "distinct samples", "gain: export / own files")
+DETAILS = ("trainer", "versions", "example", "replaced", "samples", "loss alone", "rounds")
 LIBRARIES = ("transformers", "accelerate")
 """Their versions matter to Atoll as much as the trainer's."""
 LONGEST_REASON = 90
 IN_BRIEF = {
-    "works with": "works with one mark",
+    "works with": "works with one placeholder",
     "works": "works as it is",
     "**silently wrong**: the model is worse": "runs, but **its model is worse**",
 }
@@ -32,7 +32,7 @@ IN_BRIEF = {
 
 
 def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]:
-    """A row's cells, by their headings. Shares are of one machine's figure."""
+    """A row's cells, by their headings. Shares are of one machine's result."""
     verdict, reason = judge(alone, together)
     result = f"**{verdict}**" if verdict == "silently wrong" else verdict
     if player.row.marks:
@@ -46,14 +46,14 @@ def cells_of(player: Player, alone: Alone, together: Together) -> dict[str, str]
         "versions": _versions(player),
         "example": player.row.example,
         "replaced": player.row.replaced,
-        "rows": f"{num_rows:,}",
+        "samples": f"{num_rows:,}",
         "loss alone": f"{alone.untrained_loss:.2f} → {alone.loss:.2f}",
     }
     if together.export_loss is not None:
         exported = alone.share_of_gain(together.export_loss)
         saved = min(map(alone.share_of_gain, together.saved_losses))
-        cells["rows at each site"] = " + ".join(f"{count / num_rows:.0%}" for count in counts)
-        cells["different rows"] = f"{share_of_different(alone, together):.0%}"
+        cells["samples per site"] = " + ".join(f"{count / num_rows:.0%}" for count in counts)
+        cells["distinct samples"] = f"{share_of_different(alone, together):.0%}"
         cells["gain: export / own files"] = f"{exported:.0%} / {saved:.0%}"
         cells["rounds"] = str(together.num_rounds)
     return cells
