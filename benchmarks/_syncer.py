@@ -109,7 +109,7 @@ class ScriptedSyncer:
             self._syncer.wait(STOP_S)
 
     def link(self, word: str) -> None:
-        """`cut` or `mend` the link."""
+        """`cut` or `restore` the link."""
         assert self._link is not None and self._mbit_s is not None
         shape = Shape(mbit_s=self._mbit_s, cut=word == "cut")
         self._link.shape([0], shape, shape)

@@ -244,7 +244,7 @@ def in_trouble(turns: int, seconds: float) -> dict[str, Any]:
                 lambda: syncer.signal(signal.SIGSTOP),
                 lambda: syncer.signal(signal.SIGCONT),
             ),
-            "link cut": (lambda: syncer.link("cut"), lambda: syncer.link("mend")),
+            "link cut": (lambda: syncer.link("cut"), lambda: syncer.link("restore")),
             "killed": (lambda: syncer.signal(signal.SIGKILL), syncer.start),
         }
         learner = atoll.join(work.model, invite=syncer.invite, name="a")

@@ -1,8 +1,8 @@
 """What does killing a learner cost? Storms with eight learners: only kills, and all other faults.
 
 Both storms have 125 faults per hour for an hour. They run at the same time as a run without
-faults, so that all three share the same machine. A shorter run would take the history of the run's
-page for a leak: it fills up in 33 minutes.
+faults, so that all three share the same machine. A shorter run would take the dashboard's
+history for a leak: it fills up in 33 minutes.
 
 With only kills, goodput should be within a point of `1 - rate * (restart + lost) / M`, times the
 goodput without faults. `restart` is the measured time from a kill to the first step afterwards, and

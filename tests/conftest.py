@@ -66,11 +66,11 @@ def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def two_cards() -> dict[str, str]:
+def two_gpus() -> dict[str, str]:
     """The variables for a process with two software GPUs."""
     if obstacle := soft_gpu.obstacle():
         pytest.skip(obstacle)
-    return soft_gpu.environment(num_cards=2)
+    return soft_gpu.environment(num_gpus=2)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -85,11 +85,11 @@ def test_device_that_torch_cannot_use_fails_with_the_reason(capsys):
 @pytest.mark.heavy
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("how", ["software GPU", "torchrun"])
-def test_device_trains_beside_the_cpu_and_is_timed(how, two_cards):
+def test_device_trains_beside_the_cpu_and_is_timed(how, two_gpus):
     torchrun = "-m torch.distributed.run --standalone --nproc-per-node 2"
     start, device = (torchrun, "cpu") if how == "torchrun" else ("-m soft_gpu", "cuda:1")
     doctor = f"{start} -m atoll doctor --device {device} --params 1e8 --json"
-    command, environment = [sys.executable, *doctor.split()], warm.cold() | two_cards
+    command, environment = [sys.executable, *doctor.split()], warm.cold() | two_gpus
     done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     found = {each["name"]: each for each in json.loads(done.stdout)["findings"]}

@@ -103,7 +103,7 @@ def test_watch_shows_state_learners_and_traffic():
     assert shown(Poll(STATUS | {"health": left})).startswith("run 'reef' healthy, 24%, 3 min left")
 
 
-def test_silent_syncer_is_shown_with_the_last_figures():
+def test_silent_syncer_is_shown_with_the_last_metrics():
     text = shown(Poll(STATUS, "connection refused", 42.0))
     assert "unknown\nits syncer hasn't answered for 42 s (connection refused)" in text
     assert "stopped" not in text and "site-b" in text

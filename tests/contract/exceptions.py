@@ -1,4 +1,4 @@
-"""How large are the contract's exceptions? Prints the figures of docs/decisions/endings.md.
+"""How large are the contract's exceptions? Prints the numbers of docs/decisions/endings.md.
 
 PYTHONPATH=tests python -m contract.exceptions
 """

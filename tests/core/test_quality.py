@@ -29,7 +29,7 @@ TRIALS = (
         (Extent(True, 2, 300, 40), "ended 7 to 8% above one machine's loss. With 2,000 steps"),
     ],
 )
-def test_short_run_gets_the_nearest_figures(run: Extent, said: str) -> None:
+def test_short_run_gets_the_nearest_results(run: Extent, said: str) -> None:
     assert is_short(run, TRIALS) and said in outlook(run, TRIALS)
 
 

@@ -48,7 +48,7 @@ SAME: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """The figures to compare. Bytes don't include version 0."""
+    """The metrics to compare. Bytes don't include version 0."""
 
     merges: int
     learners_merged: int

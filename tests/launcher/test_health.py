@@ -1,4 +1,4 @@
-"""A status has an age, and its advice is only for what doesn't mend itself."""
+"""A status has an age, and its advice is only for what doesn't fix itself."""
 
 from __future__ import annotations
 

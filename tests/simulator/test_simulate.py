@@ -175,7 +175,7 @@ def test_data_that_has_no_rows_to_index_is_refused(data: object) -> None:
         replace(TASK, data=data, batch_size=1)
 
 
-ON_A_CARD = """
+ON_A_GPU = """
 import atoll, torch
 rows = torch.randn(200, 8)
 task = atoll.Task(
@@ -193,7 +193,7 @@ assert run.model.weight.is_cuda and run.curve.score < 0.1 * run.curve.scores[0]
 
 
 @pytest.mark.slow
-def test_model_may_be_on_a_gpu(two_cards: dict[str, str], tmp_path: Path) -> None:
-    (tmp_path / "on_a_card.py").write_text(ON_A_CARD)
-    command = [sys.executable, "-m", "soft_gpu", "on_a_card.py"]
-    subprocess.run(command, env=warm.cold() | two_cards, cwd=tmp_path, check=True)
+def test_model_may_be_on_a_gpu(two_gpus: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "on_a_gpu.py").write_text(ON_A_GPU)
+    command = [sys.executable, "-m", "soft_gpu", "on_a_gpu.py"]
+    subprocess.run(command, env=warm.cold() | two_gpus, cwd=tmp_path, check=True)

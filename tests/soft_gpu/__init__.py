@@ -1,11 +1,11 @@
 """A software GPU in the `cuda` slot of torch's CPU build.
 
 torch, transformers, accelerate and DeepSpeed take their real CUDA paths on it, unedited. The CPU
-does the arithmetic, but the card is as strict as a real one:
+does the arithmetic, but the GPU is as strict as a real one:
 
-* The host crashes if it reads the card's memory (`memory.h`), and mixing devices raises.
+* The host crashes if it reads the GPU's memory (`memory.h`), and mixing devices raises.
 * Copies and the optimizer's step run as late as their stream allows (`streams.h`).
-* `watch_waits` reports every time that the host waits for the card.
+* `watch_waits` reports every time that the host waits for the GPU.
 
 It says nothing about real kernels, CUDA graphs or speed, and its NCCL is gloo under another name.
 It uses torch's private names, so it only fits the version in constraints.txt.
@@ -32,7 +32,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 BUILD = HERE.parents[1] / "build" / "soft_gpu"
-LIBRARY, NUM_CARDS = "SOFT_GPU_LIBRARY", "SOFT_GPU_CARDS"
+LIBRARY, NUM_GPUS = "SOFT_GPU_LIBRARY", "SOFT_GPU_COUNT"
 
 
 def obstacle() -> str | None:
@@ -42,14 +42,14 @@ def obstacle() -> str | None:
     return None if shutil.which("g++") else "the software GPU needs g++"
 
 
-def environment(num_cards: int = 1) -> dict[str, str]:
-    """The variables for a machine with so many cards. The first call compiles for 20 seconds."""
-    return {LIBRARY: str(_built()), NUM_CARDS: str(num_cards)}
+def environment(num_gpus: int = 1) -> dict[str, str]:
+    """The variables for a machine with so many GPUs. The first call compiles for 20 seconds."""
+    return {LIBRARY: str(_built()), NUM_GPUS: str(num_gpus)}
 
 
 def _built() -> Path:
     torch = metadata.distribution("torch")
-    sources = b"".join(path.read_bytes() for path in sorted([*HERE.glob("*.h"), HERE / "card.cpp"]))
+    sources = b"".join(path.read_bytes() for path in sorted([*HERE.glob("*.h"), HERE / "gpu.cpp"]))
     built = BUILD / f"{torch.version}-{hashlib.sha256(sources).hexdigest()[:12]}.so"
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
@@ -62,7 +62,7 @@ def _built() -> Path:
                 "-O1",
                 "-shared",
                 "-fPIC",
-                HERE / "card.cpp",
+                HERE / "gpu.cpp",
             ]
             command += [f"-isystem{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"]
             subprocess.run([*command, "-lc10", "-ltorch_cpu", "-o", unfinished], check=True)
@@ -71,7 +71,7 @@ def _built() -> Path:
 
 
 def install() -> None:
-    """Give this process its cards. That can't be undone."""
+    """Give this process its GPUs. That can't be undone."""
     assert "torch" not in sys.modules, "torch only looks for a GPU while it is imported"
     library()
     plug_in()
@@ -90,13 +90,13 @@ def plug_in() -> None:
     """The second half of `install`."""
     from soft_gpu import torch_cuda
 
-    cards = [str(card) for card in range(int(os.environ[NUM_CARDS]))]
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(cards)).split(",")
-    torch_cuda.plug_in(library(), len(set(cards) & set(visible)))
+    gpus = [str(gpu) for gpu in range(int(os.environ[NUM_GPUS]))]
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(gpus)).split(",")
+    torch_cuda.plug_in(library(), len(set(gpus) & set(visible)))
 
 
 def watch_waits(report: Callable[[str], None]) -> None:
-    """Call `report` whenever the main thread waits for a card. It gets the innermost function
+    """Call `report` whenever the main thread waits for a GPU. It gets the innermost function
     outside torch, and the reason: "atoll.learner.learner:Learner.step: copy to host".
     """
 

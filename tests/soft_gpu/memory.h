@@ -1,4 +1,4 @@
-// A card's memory, and pinned memory. Both are ordinary host memory. But a pointer into a card's
+// A GPU's memory, and pinned memory. Both are ordinary host memory. But a pointer into a GPU's
 // memory has an extra bit that takes it out of the address space, so the host crashes if it reads it.
 #pragma once
 
@@ -15,38 +15,38 @@ using at::Tensor;
 
 constexpr uintptr_t DEVICE_BIT = 1ULL << 50;
 constexpr size_t ALIGNMENT = 512;
-constexpr int PINNED = -1;  // in place of a card
+constexpr int PINNED = -1;  // in place of a GPU
 
-inline std::atomic<int64_t> used_bytes[MOST_CARDS];
-inline std::atomic<int64_t> peak_bytes[MOST_CARDS];
+inline std::atomic<int64_t> used_bytes[MOST_GPUS];
+inline std::atomic<int64_t> peak_bytes[MOST_GPUS];
 
-inline void* host_address(const void* on_card) {
-  return reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(on_card) & ~DEVICE_BIT);
+inline void* host_address(const void* on_gpu) {
+  return reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(on_gpu) & ~DEVICE_BIT);
 }
 
 struct Block {
   std::shared_ptr<void> memory;  // queued work keeps it alive after its tensor is gone
   size_t size;
-  int card;
+  int gpu;
 
   uintptr_t address() const { return reinterpret_cast<uintptr_t>(memory.get()); }
 };
 
 inline auto& pinned_blocks = *new std::map<uintptr_t, Block*>;  // by address
 
-inline Block* new_block(size_t size, int card) {
+inline Block* new_block(size_t size, int gpu) {
   void* memory = aligned_alloc(ALIGNMENT, (size / ALIGNMENT + 1) * ALIGNMENT);
   memset(memory, 0xFF, size);  // NaN in every dtype, until something is written
-  return new Block{{memory, free}, size, card};
+  return new Block{{memory, free}, size, gpu};
 }
 
 inline void free_block(void* context) {
   auto* block = static_cast<Block*>(context);
-  if (block->card == PINNED) {
+  if (block->gpu == PINNED) {
     Lock lock(*mutex);
     pinned_blocks.erase(block->address());
   } else {
-    used_bytes[block->card] -= block->size;
+    used_bytes[block->gpu] -= block->size;
   }
   delete block;
 }
@@ -61,20 +61,20 @@ inline Block* pinned_block_at(const void* pointer) {
   return address < block->address() + block->size ? block : nullptr;
 }
 
-struct CardAllocator final : c10::Allocator {
+struct GpuAllocator final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
-    int card = current_card;
-    use_card(card);
-    if (size == 0) return {nullptr, Device(at::kCUDA, card)};
-    used_bytes[card] += size;
-    peak_bytes[card] = std::max<int64_t>(peak_bytes[card], used_bytes[card]);
-    Block* block = new_block(size, card);
+    int gpu = current_gpu;
+    use_gpu(gpu);
+    if (size == 0) return {nullptr, Device(at::kCUDA, gpu)};
+    used_bytes[gpu] += size;
+    peak_bytes[gpu] = std::max<int64_t>(peak_bytes[gpu], used_bytes[gpu]);
+    Block* block = new_block(size, gpu);
     auto* pointer = reinterpret_cast<void*>(block->address() | DEVICE_BIT);
-    return {pointer, block, free_block, Device(at::kCUDA, card)};
+    return {pointer, block, free_block, Device(at::kCUDA, gpu)};
   }
 
   void copy_data(void* to, const void* from, size_t size) const override {
-    current_queue(current_card).run_all();
+    current_queue(current_gpu).run_all();
     memcpy(host_address(to), host_address(from), size);
   }
 };
@@ -96,14 +96,14 @@ struct PinnedAllocator final : at::HostAllocator {
   void reset_peak_stats() override {}
 };
 
-inline CardAllocator card_allocator;
+inline GpuAllocator gpu_allocator;
 inline PinnedAllocator pinned_allocator;
 
 inline void resize_storage(c10::StorageImpl* storage, size_t size) {
   c10::DeviceGuard guard(storage->device());
-  c10::DataPtr fresh = card_allocator.allocate(size);
+  c10::DataPtr fresh = gpu_allocator.allocate(size);
   size_t kept = std::min(size, storage->nbytes());
-  if (kept > 0) card_allocator.copy_data(fresh.get(), storage->data(), kept);
+  if (kept > 0) gpu_allocator.copy_data(fresh.get(), storage->data(), kept);
   storage->set_data_ptr_noswap(std::move(fresh));
   storage->set_nbytes(size);
 }
@@ -118,14 +118,14 @@ inline void reshape(
   tensor.unsafeGetTensorImpl()->set_sizes_and_strides(sizes, strides, offset);
 }
 
-// A CPU tensor on the memory of a card's tensor, or of a pinned one. It keeps that memory alive.
+// A CPU tensor on the memory of a GPU's tensor, or of a pinned one. It keeps that memory alive.
 inline Tensor host_view(const Tensor& tensor) {
   const c10::DataPtr& data = tensor.storage().data_ptr();
   TORCH_CHECK(tensor.numel() == 0 || data.get(), "a tensor's device memory has been freed");
   auto* owner = new std::shared_ptr<void>;
   if (data.get()) {
-    auto* on_card = static_cast<Block*>(data.get_context());
-    *owner = (tensor.is_cuda() ? on_card : pinned_block_at(data.get()))->memory;
+    auto* on_gpu = static_cast<Block*>(data.get_context());
+    *owner = (tensor.is_cuda() ? on_gpu : pinned_block_at(data.get()))->memory;
   }
   auto release = [](void* owner) { delete static_cast<std::shared_ptr<void>*>(owner); };
   c10::DataPtr on_host(host_address(data.get()), owner, release, at::kCPU);

@@ -1,4 +1,4 @@
-// The card's kernels. Only allocating and copying are written here. Every other operation runs as
+// The GPU's kernels. Only allocating and copying are written here. Every other operation runs as
 // the CPU's kernel, on host views of its arguments.
 #pragma once
 
@@ -20,7 +20,7 @@ inline Tensor empty(
   c10::DeviceGuard guard(device.value_or(at::kCUDA));
   c10::DispatchKeySet keys(DispatchKey::CUDA);
   return at::detail::empty_generic(
-      sizes, &card_allocator, keys, c10::dtype_or_default(dtype), format);
+      sizes, &gpu_allocator, keys, c10::dtype_or_default(dtype), format);
 }
 
 inline Tensor empty_strided(
@@ -29,7 +29,7 @@ inline Tensor empty_strided(
   c10::DeviceGuard guard(device.value_or(at::kCUDA));
   c10::DispatchKeySet keys(DispatchKey::CUDA);
   return at::detail::empty_strided_generic(
-      sizes, strides, &card_allocator, keys, c10::dtype_or_default(dtype));
+      sizes, strides, &gpu_allocator, keys, c10::dtype_or_default(dtype));
 }
 
 inline const Tensor& resize(
@@ -40,20 +40,20 @@ inline const Tensor& resize(
   return tensor;
 }
 
-// As on a real card, a copy from or to the host is only queued if the host's memory is pinned.
+// As on a real GPU, a copy from or to the host is only queued if the host's memory is pinned.
 inline Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
   if (to.is_meta() || to.numel() == 0) return to;
   TORCH_CHECK_NOT_IMPLEMENTED(!from.is_meta(), "Cannot copy out of meta tensor; no data!");
   AsKernel as_kernel;
-  int card = (from.is_cuda() ? from : to).device().index();
-  use_card(card);
-  Queue& queue = current_queue(card);
+  int gpu = (from.is_cuda() ? from : to).device().index();
+  use_gpu(gpu);
+  Queue& queue = current_queue(gpu);
   auto push_copy = [&] {
     queue.push([to = host_view(to), from = host_view(from)] { to.copy_(from); });
   };
   if (to.device() == from.device()) {
     push_copy();
-  } else if (to.is_cuda() && from.is_cuda()) {  // it orders the current streams of both cards
+  } else if (to.is_cuda() && from.is_cuda()) {  // it orders the current streams of both GPUs
     current_queue(to.device().index()).run_all();
     push_copy();
     queue.run_all();
@@ -87,7 +87,7 @@ class HostCall {
       : op_(op), name_(op.schema().name()), stack_(stack) {
     for (auto at = stack.end() - op.schema().arguments().size(); at != stack.end(); ++at) {
       if (at->isDevice() && at->toDevice().is_cuda()) {
-        device_ = Device(at::kCUDA, card_of(at->toDevice()));
+        device_ = Device(at::kCUDA, gpu_of(at->toDevice()));
         *at = Device(at::kCPU);
       }
       *at = map_tensors(*at, [this](const Tensor& tensor) { return to_host(tensor); });
@@ -95,8 +95,8 @@ class HostCall {
   }
 
   void run() {
-    c10::DeviceGuard guard(device_.value_or(Device(at::kCUDA, current_card)));
-    use_card(current_card);
+    c10::DeviceGuard guard(device_.value_or(Device(at::kCUDA, current_gpu)));
+    use_gpu(current_gpu);
     // These two write the weights, so their order against Atoll's copies matters most.
     bool is_adam = name_.starts_with("aten::_fused_adam") && name_.ends_with("_");
     if (!has_host_tensor_ && (is_adam || name_ == "aten::add_")) {
@@ -108,7 +108,7 @@ class HostCall {
 
  private:
   struct Argument {
-    Tensor on_card;
+    Tensor on_gpu;
     Tensor view;
   };
 
@@ -126,14 +126,14 @@ class HostCall {
     }
     device_ = tensor.device();
     for (const Argument& argument : arguments_) {
-      if (argument.on_card.is_same(tensor)) return argument.view;
+      if (argument.on_gpu.is_same(tensor)) return argument.view;
     }
     return arguments_.emplace_back(tensor, host_view(tensor)).view;
   }
 
-  Tensor to_card(const Tensor& result) const {
+  Tensor to_gpu(const Tensor& result) const {
     for (const Argument& argument : arguments_) {
-      if (argument.view.is_same(result)) return argument.on_card;
+      if (argument.view.is_same(result)) return argument.on_gpu;
     }
     Tensor moved = empty_strided(result.sizes(), result.strides(), result.scalar_type(), {}, {}, {});
     if (result.numel() > 0) {
@@ -145,12 +145,12 @@ class HostCall {
   // Only for operations that return nothing, or their first argument.
   void run_later() {
     Stack arguments = torch::jit::pop(stack_, op_.schema().arguments().size());
-    current_queue(current_card).push([op = op_, arguments]() mutable { op.callBoxed(arguments); });
-    if (!op_.schema().returns().empty()) stack_.push_back(arguments_[0].on_card);
+    current_queue(current_gpu).push([op = op_, arguments]() mutable { op.callBoxed(arguments); });
+    if (!op_.schema().returns().empty()) stack_.push_back(arguments_[0].on_gpu);
   }
 
   void run_now() {
-    current_queue(current_card).run_all();
+    current_queue(current_gpu).run_all();
     {
       AsKernel as_kernel;
       if (name_.starts_with("c10d::")) {  // their tensors may be in nested lists
@@ -160,23 +160,23 @@ class HostCall {
       }
     }
     for (const Argument& argument : arguments_) follow_resizing(argument);
-    // On a real card, the host waits for a number, and for a shape that depends on the values.
+    // On a real GPU, the host waits for a number, and for a shape that depends on the values.
     bool must_wait = op_.hasTag(at::Tag::dynamic_output_shape) && name_ != "aten::index";
     for (auto at = stack_.end() - op_.schema().returns().size(); at != stack_.end(); ++at) {
       must_wait |= at->isScalar() && name_ != "aten::_fused_sdp_choice";
-      *at = map_tensors(*at, [this](const Tensor& result) { return to_card(result); });
+      *at = map_tensors(*at, [this](const Tensor& result) { return to_gpu(result); });
     }
     if (must_wait) report_wait(name_.c_str());
   }
 
   // The kernel may have resized an `out=` argument, and so moved the view to new memory.
   static void follow_resizing(const Argument& argument) {
-    const auto& [on_card, view] = argument;
-    if (on_card.sizes() == view.sizes() && on_card.strides() == view.strides()) return;
-    reshape(on_card, view.sizes(), view.strides(), view.storage_offset());
+    const auto& [on_gpu, view] = argument;
+    if (on_gpu.sizes() == view.sizes() && on_gpu.strides() == view.strides()) return;
+    reshape(on_gpu, view.sizes(), view.strides(), view.storage_offset());
     if (view.numel() == 0) return;
-    size_t size = std::min(view.storage().nbytes(), on_card.storage().nbytes());
-    memmove(host_address(on_card.storage().data()), view.storage().data(), size);
+    size_t size = std::min(view.storage().nbytes(), on_gpu.storage().nbytes());
+    memmove(host_address(on_gpu.storage().data()), view.storage().data(), size);
   }
 
   const OperatorHandle& op_;

@@ -1,4 +1,4 @@
-// Cards, streams and events. Queued work runs as late as its stream allows: when the host waits for
+// GPUs, streams and events. Queued work runs as late as its stream allows: when the host waits for
 // it, or when later work needs its result. So code that forgets to wait reads old values.
 #pragma once
 
@@ -21,25 +21,25 @@ using c10::Stream;
 using Clock = std::chrono::steady_clock;
 using Lock = std::lock_guard<std::recursive_mutex>;
 
-constexpr int MOST_CARDS = 16;
+constexpr int MOST_GPUS = 16;
 // How long after it was recorded an event is still incomplete, unless the host waits for it.
 constexpr auto EVENT_LAG = std::chrono::milliseconds(5);
 
 // Some of these are never destroyed, because torch frees tensors while the process exits.
 inline auto* mutex = new std::recursive_mutex;
-inline int num_cards = 0;
-inline std::atomic<int64_t> used_cards = 0;  // a bit for each card on which we have a context
-inline bool is_bad_fork = false;             // the parent had used a card
+inline int num_gpus = 0;
+inline std::atomic<int64_t> used_gpus = 0;  // a bit for each GPU on which we have a context
+inline bool is_bad_fork = false;             // the parent had used a GPU
 inline void (*on_wait)(const char* why) = nullptr;
-inline thread_local int current_card = 0;
-inline thread_local int64_t current_stream_ids[MOST_CARDS];
+inline thread_local int current_gpu = 0;
+inline thread_local int64_t current_stream_ids[MOST_GPUS];
 
-inline int card_of(Device device) { return device.has_index() ? device.index() : current_card; }
+inline int gpu_of(Device device) { return device.has_index() ? device.index() : current_gpu; }
 
-inline void use_card(int card) {
+inline void use_gpu(int gpu) {
   TORCH_CHECK(!is_bad_fork, "the GPU was used in a forked process");
-  TORCH_CHECK(card < num_cards, "invalid device ordinal ", card);
-  used_cards |= 1 << card;
+  TORCH_CHECK(gpu < num_gpus, "invalid device ordinal ", gpu);
+  used_gpus |= 1 << gpu;
 }
 
 inline void report_wait(const char* why) {
@@ -83,19 +83,19 @@ class Queue {
   uint64_t num_done_ = 0;
 };
 
-inline auto& queues = *new std::map<std::pair<int, int64_t>, Queue>;  // by card and stream ID
+inline auto& queues = *new std::map<std::pair<int, int64_t>, Queue>;  // by GPU and stream ID
 
 inline Queue& queue_of(const Stream& stream) {
   Lock lock(*mutex);
   return queues[{stream.device_index(), stream.id()}];
 }
 
-inline Stream stream_on(int card, int64_t id) {
-  return Stream(Stream::UNSAFE, Device(at::kCUDA, card), id);
+inline Stream stream_on(int gpu, int64_t id) {
+  return Stream(Stream::UNSAFE, Device(at::kCUDA, gpu), id);
 }
 
-inline Queue& current_queue(int card) {
-  return queue_of(stream_on(card, current_stream_ids[card]));
+inline Queue& current_queue(int gpu) {
+  return queue_of(stream_on(gpu, current_stream_ids[gpu]));
 }
 
 // A position in a stream.
@@ -111,12 +111,12 @@ struct Event {
 // torch's interface to the devices, streams and events of a backend. It passes events as void*.
 struct Backend final : c10::impl::DeviceGuardImplInterface {
   c10::DeviceType type() const override { return at::kCUDA; }
-  DeviceIndex deviceCount() const noexcept override { return num_cards; }
-  Device getDevice() const override { return Device(at::kCUDA, current_card); }
-  void uncheckedSetDevice(Device device) const noexcept override { current_card = card_of(device); }
+  DeviceIndex deviceCount() const noexcept override { return num_gpus; }
+  Device getDevice() const override { return Device(at::kCUDA, current_gpu); }
+  void uncheckedSetDevice(Device device) const noexcept override { current_gpu = gpu_of(device); }
 
   void setDevice(Device device) const override {
-    TORCH_CHECK(device.index() < num_cards, "invalid device ordinal ", device.index());
+    TORCH_CHECK(device.index() < num_gpus, "invalid device ordinal ", device.index());
     uncheckedSetDevice(device);
   }
 
@@ -127,26 +127,26 @@ struct Backend final : c10::impl::DeviceGuardImplInterface {
   }
 
   void synchronizeDevice(DeviceIndex index) const override {
-    int card = index < 0 ? current_card : index;
+    int gpu = index < 0 ? current_gpu : index;
     {
       Lock lock(*mutex);
       for (auto& [key, queue] : queues) {
-        if (key.first == card) queue.run_all();
+        if (key.first == gpu) queue.run_all();
       }
     }
     report_wait("device");
   }
 
-  Stream getDefaultStream(Device device) const override { return stream_on(card_of(device), 0); }
+  Stream getDefaultStream(Device device) const override { return stream_on(gpu_of(device), 0); }
 
   Stream getStream(Device device) const override {
-    return stream_on(card_of(device), current_stream_ids[card_of(device)]);
+    return stream_on(gpu_of(device), current_stream_ids[gpu_of(device)]);
   }
 
   Stream getNewStream(Device device, int /*priority*/) const override {
     static std::atomic<int64_t> next_id = 1;
-    use_card(card_of(device));
-    return stream_on(card_of(device), next_id++);
+    use_gpu(gpu_of(device));
+    return stream_on(gpu_of(device), next_id++);
   }
 
   Stream getStreamFromGlobalPool(Device device, bool /*is_urgent*/) const override {
@@ -154,8 +154,8 @@ struct Backend final : c10::impl::DeviceGuardImplInterface {
   }
 
   Stream exchangeStream(Stream stream) const override {
-    int card = stream.device_index();
-    return stream_on(card, std::exchange(current_stream_ids[card], stream.id()));
+    int gpu = stream.device_index();
+    return stream_on(gpu, std::exchange(current_stream_ids[gpu], stream.id()));
   }
 
   bool queryStream(const Stream& stream) const override {
@@ -168,9 +168,9 @@ struct Backend final : c10::impl::DeviceGuardImplInterface {
     report_wait("stream");
   }
 
-  void record(void** event, const Stream& stream, DeviceIndex card, c10::EventFlag) const override {
-    TORCH_CHECK(card == -1 || card == stream.device_index(), "the event belongs to another device");
-    use_card(stream.device_index());
+  void record(void** event, const Stream& stream, DeviceIndex gpu, c10::EventFlag) const override {
+    TORCH_CHECK(gpu == -1 || gpu == stream.device_index(), "the event belongs to another device");
+    use_gpu(stream.device_index());
     Lock lock(*mutex);
     if (!*event) *event = new Event;
     Queue& queue = queue_of(stream);

@@ -14,16 +14,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, accelerator
 
-CARD = SimpleNamespace(
+GPU = SimpleNamespace(
     name="software GPU", major=8, minor=6, total_memory=24 << 30, multi_processor_count=80
 )
 KERNELS = torch.library.Library("aten", "IMPL")
 
 
-def plug_in(library: ctypes.CDLL, num_cards: int) -> None:
+def plug_in(library: ctypes.CDLL, num_gpus: int) -> None:
     with _silenced():  # torch warns that the kernels of the collectives are replaced
-        library.plug_in(num_cards)
-    _add_devices(num_cards)
+        library.plug_in(num_gpus)
+    _add_devices(num_gpus)
     _add_streams()
     _add_memory(library)
     _add_half_softmax()
@@ -48,26 +48,26 @@ def _do_nothing(*_: object, **__: object) -> None:
     pass
 
 
-def _card_of(device: Any) -> int:
+def _gpu_of(device: Any) -> int:
     return torch.cuda._get_device_index(device, optional=True)
 
 
-def _add_devices(num_cards: int) -> None:
-    def exchange_device(card: int) -> int:
-        return -1 if card < 0 else torch._C._accelerator_exchangeDevice(card)
+def _add_devices(num_gpus: int) -> None:
+    def exchange_device(gpu: int) -> int:
+        return -1 if gpu < 0 else torch._C._accelerator_exchangeDevice(gpu)
 
     torch.version.cuda = "13.0"
     torch._C._cuda_init = torch._C._cuda_getArchFlags = _do_nothing
     torch._C._cuda_canDeviceAccessPeer = lambda *_: True
-    torch._C._cuda_getDeviceCount = lambda: num_cards
+    torch._C._cuda_getDeviceCount = lambda: num_gpus
     torch._C._cuda_getDevice = torch._C._accelerator_getDeviceIndex
     torch._C._cuda_setDevice = torch._C._accelerator_setDeviceIndex
     torch._C._cuda_synchronize = accelerator.synchronize
     torch.cuda._queued_calls.clear()  # they check the driver
     torch.cuda._exchange_device = torch.cuda._maybe_exchange_device = exchange_device
     torch.cuda._device_count_nvml = lambda: -1
-    torch.cuda._get_device_properties = lambda _: CARD
-    torch.cuda.default_generators = (torch.Generator(),) * num_cards
+    torch.cuda._get_device_properties = lambda _: GPU
+    torch.cuda.default_generators = (torch.Generator(),) * num_gpus
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = _do_nothing
 
@@ -76,7 +76,7 @@ class Stream(torch.Stream):
     def __new__(cls, device: Any = None, priority: int = 0, **ids: int) -> Self:
         if ids:
             return super().__new__(cls, **ids)
-        return super().__new__(cls, torch.device("cuda", _card_of(device)))
+        return super().__new__(cls, torch.device("cuda", _gpu_of(device)))
 
 
 class Event(torch.Event):
@@ -85,13 +85,13 @@ class Event(torch.Event):
 
 
 def _add_streams() -> None:
-    def ids_of_current_stream(card: int) -> tuple[int, int, int]:
-        stream = torch._C._accelerator_getStream(card)
+    def ids_of_current_stream(gpu: int) -> tuple[int, int, int]:
+        stream = torch._C._accelerator_getStream(gpu)
         return stream.stream_id, stream.device_index, stream.device_type
 
     torch.cuda.Stream, torch.cuda.Event = Stream, Event
     torch._C._cuda_getCurrentStream = ids_of_current_stream
-    torch._C._cuda_getDefaultStream = lambda card: (0, *ids_of_current_stream(card)[1:])
+    torch._C._cuda_getDefaultStream = lambda gpu: (0, *ids_of_current_stream(gpu)[1:])
     torch._C._cuda_setStream = lambda **ids: accelerator.set_stream(torch.Stream(**ids))
     torch._C._cuda_getCurrentRawStream = _do_nothing
 
@@ -100,12 +100,12 @@ def _add_memory(library: ctypes.CDLL) -> None:
     resize_on_host = torch.UntypedStorage.resize_
 
     def statistics(device: Any = None) -> dict[str, Any]:
-        card = _card_of(device)
-        used = {"all": {"current": library.bytes_used(card), "peak": library.most_bytes_used(card)}}
+        gpu = _gpu_of(device)
+        used = {"all": {"current": library.bytes_used(gpu), "peak": library.most_bytes_used(gpu)}}
         return {"allocated_bytes": used, "reserved_bytes": used, "active_bytes": used}
 
-    def free_and_total(card: int) -> tuple[int, int]:
-        return CARD.total_memory - library.bytes_used(card), CARD.total_memory
+    def free_and_total(gpu: int) -> tuple[int, int]:
+        return GPU.total_memory - library.bytes_used(gpu), GPU.total_memory
 
     def resize(storage: torch.UntypedStorage, size: int) -> torch.UntypedStorage:
         if storage.device.type != "cuda":
@@ -136,15 +136,15 @@ def _add_half_softmax() -> None:
 
 
 def _add_data_parallel() -> None:
-    def scatter(tensor: Tensor, cards: Sequence[int], sizes: Any, dim: int, _: Any) -> list[Tensor]:
-        parts = tensor.chunk(len(cards), dim) if sizes is None else tensor.split(sizes, dim)
-        return [part.cuda(card) for part, card in zip(parts, cards, strict=False)]
+    def scatter(tensor: Tensor, gpus: Sequence[int], sizes: Any, dim: int, _: Any) -> list[Tensor]:
+        parts = tensor.chunk(len(gpus), dim) if sizes is None else tensor.split(sizes, dim)
+        return [part.cuda(gpu) for part, gpu in zip(parts, gpus, strict=False)]
 
-    def gather(tensors: Sequence[Tensor], dim: int, card: int) -> Tensor:
-        return torch.cat([part.cpu() if card == -1 else part.cuda(card) for part in tensors], dim)
+    def gather(tensors: Sequence[Tensor], dim: int, gpu: int) -> Tensor:
+        return torch.cat([part.cpu() if gpu == -1 else part.cuda(gpu) for part in tensors], dim)
 
-    def broadcast(tensors: Sequence[Tensor], cards: Sequence[int], _: int) -> list[list[Tensor]]:
-        return [[tensor.cuda(card) for tensor in tensors] for card in cards]
+    def broadcast(tensors: Sequence[Tensor], gpus: Sequence[int], _: int) -> list[list[Tensor]]:
+        return [[tensor.cuda(gpu) for tensor in tensors] for gpu in gpus]
 
     torch._C._scatter, torch._C._gather, torch._C._broadcast_coalesced = scatter, gather, broadcast
 
@@ -154,7 +154,7 @@ def _add_nccl() -> None:
     c10d = dist.distributed_c10d
     new_group, backend_config = c10d._new_process_group_helper, c10d.get_backend_config
     device_for_objects = c10d._get_object_coll_device
-    only_for_cards = set[dist.ProcessGroup]()
+    only_for_gpus = set[dist.ProcessGroup]()
 
     def new_gloo_group(size: int, rank: int, ranks: Any, backend: str, *args: Any, **options: Any):
         if "nccl" not in backend and backend != "undefined":
@@ -164,11 +164,11 @@ def _add_nccl() -> None:
         if isinstance(group, dist.ProcessGroup):  # unless this process isn't a member
             c10d._world.pg_map[group] = (dist.Backend("nccl"), store)
             if "cpu:" not in backend:
-                only_for_cards.add(group)
+                only_for_gpus.add(group)
         return group, store
 
     def is_nccl(group: dist.ProcessGroup | None) -> bool:
-        return (group or dist.group.WORLD) in only_for_cards
+        return (group or dist.group.WORLD) in only_for_gpus
 
     def refuse_host_tensors(name: str) -> None:
         own = getattr(dist.ProcessGroup, name)
@@ -193,5 +193,5 @@ def _add_nccl() -> None:
         "cuda:nccl" if is_nccl(group) else backend_config(group)
     )
     dist.is_nccl_available = c10d.is_nccl_available = lambda: True
-    dist.Logger.set_runtime_stats_and_log = _do_nothing  # DDP has no timer for this card
+    dist.Logger.set_runtime_stats_and_log = _do_nothing  # DDP has no timer for this GPU
     torch.cuda.nccl.version = lambda: (2, 28, 0)

@@ -163,7 +163,7 @@ def test_lifted_does_not_hide_infinite_values(fragment_of: MakeFragment) -> None
 def test_mean_is_used_if_the_directions_cannot_be_found(
     fragment_of: MakeFragment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Which values cause that depends on the processor. A guest can search for some."""
+    """Which values cause that depends on the CPU. A guest can search for some."""
 
     def fail(_: Tensor) -> None:
         raise torch.linalg.LinAlgError("failed to converge")  # type: ignore[attr-defined]

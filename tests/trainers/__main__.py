@@ -83,7 +83,7 @@ def try_row(row: Row, options: argparse.Namespace) -> bool:
     """Whether the row ends as expected."""
     if lacks_script(row, options.scripts):
         raise BrokenRowError(f"{row.script} is missing. {GET_SCRIPTS}")
-    if row.cards and (obstacle := soft_gpu.obstacle()):
+    if row.gpus and (obstacle := soft_gpu.obstacle()):
         raise BrokenRowError(obstacle)
     print("  installing")
     player = Player(row, installed(row, options.newest), options.scripts)

@@ -109,7 +109,7 @@ class Player:
         own = set(row.folder.glob("*.*")) - {row.file, row.pins, row.scorer}
         own |= {self.scripts / row.script} if row.script else set()
         files = sorted({HERE / "inputs.py", *HERE.glob("inside/*.py"), *own})
-        parts = command, row.prepare, row.env, row.cards, self.environment.pins
+        parts = command, row.prepare, row.env, row.gpus, self.environment.pins
         return hashlib.sha256(repr((parts, [*map(Path.read_bytes, files)])).encode()).hexdigest()
 
     def _prepare(self, folder: Path) -> None:
@@ -122,9 +122,9 @@ class Player:
 
     def _probing(self, folder: Path, num_sites: int) -> dict[str, str]:
         variables = {"PROBE_FOLDER": str(folder / "probe")}
-        if num_cards := self.row.cards * num_sites:
-            variables |= soft_gpu.environment(num_cards)
-            variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(num_cards)))
+        if num_gpus := self.row.gpus * num_sites:
+            variables |= soft_gpu.environment(num_gpus)
+            variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(num_gpus)))
         return variables
 
     def _scoring(self, paths: list[str]) -> list[str]:

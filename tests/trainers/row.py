@@ -41,7 +41,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     rate: float
     """It should be one machine's best learning rate. `--tune` compares it with two others."""
     env: dict[str, str] = {}
-    cards: int = 0
+    gpus: int = 0
     """How many software GPUs a site has."""
     tokenizer: str = "llama"
     """The model in `inputs/` whose tokens the rows are made of, unless they are pictures."""

@@ -51,7 +51,7 @@ def test_run_gets_its_verdict(together: Together, verdict: str) -> None:
 
 def test_sites_with_the_same_order_are_found_although_many_epochs_cover_all_rows() -> None:
     alone = replace(ALONE, received=Received([Process("alone", 4 * ROWS, FALLING)]))
-    assert judge(alone, run_on(2 * ROWS, 2 * ROWS)) == ("silently wrong", "rows are missed")
+    assert judge(alone, run_on(2 * ROWS, 2 * ROWS)) == ("silently wrong", "samples are missed")
 
 
 def test_every_row_is_pinned_and_in_the_table() -> None:

@@ -62,7 +62,7 @@ class Together:
 
 
 def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
-    """The verdict, and its reason unless the table's figures show that."""
+    """The verdict, and its reason unless the table's numbers show that."""
     busiest = max(together.received.rows_by_site().values(), default=0) / alone.received.num_rows
     if together.export_loss is None:
         is_early = together.has_advice and busiest <= EARLY_SHARE
@@ -73,7 +73,7 @@ def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
     if busiest > (1 + 1 / together.num_sites) / 2:  # closer to all the work than to its share
         return "saves no time", None
     if share_of_different(alone, together) < LEAST_SHARE:
-        return "silently wrong", "rows are missed"
+        return "silently wrong", "samples are missed"
     if together.received.num_rows > MOST_ROWS * alone.received.num_rows:
         return "silently wrong", "the run is longer than its config"
     reference = alone.received.processes[0].rates
@@ -82,7 +82,7 @@ def judge(alone: Alone, together: Together) -> tuple[Verdict, str | None]:
     least_steps = LEAST_SHARE * max(len(process.rates) for process in processes)
     curves = [process.rates for process in processes if len(process.rates) >= least_steps]
     if max(schedule_gap(reference, rates) for rates in curves) > SCHEDULE_GAP:
-        return "silently wrong", "the rate follows another schedule"
+        return "silently wrong", "the learning rate follows another schedule"
     return "works", None
 
 

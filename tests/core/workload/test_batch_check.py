@@ -43,7 +43,7 @@ def test_same_batches_at_the_start_stop_all_sites_for_good() -> None:
     run.news.clear()
     run.tell(Standing("c", process, "l", 9))
     assert stopped(run) == ["c"], "it hadn't heard, and has asked for a new life"
-    assert not run.join("c", REEFS).refused, "the user has mended its command"
+    assert not run.join("c", REEFS).refused, "the user has fixed its command"
 
 
 def test_later_only_the_newer_site_is_stopped() -> None:

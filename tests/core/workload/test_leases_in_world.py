@@ -149,7 +149,7 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
 
 
 class Trainers(Payload):
-    """c has another data set of the same size."""
+    """c has another dataset of the same size."""
 
     def plan(self, learner: str) -> Plan:
         digest = "other" if learner == "c" else "same"

@@ -264,7 +264,7 @@ def test_stranger_changes_nothing_while_the_founders_are_away() -> None:
     assert run.join("new", steps_of(80)).run.budget == 40
 
 
-def test_sites_share_their_data_once_the_user_has_mended_it() -> None:
+def test_sites_share_their_data_once_the_user_has_fixed_it() -> None:
     run = Run()
     run.join("a", epochs_of("one-split", 800))
     assert run.join("b", epochs_of("another", 800)).refused

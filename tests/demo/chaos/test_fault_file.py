@@ -32,7 +32,7 @@ def test_all_fault_files_of_the_project_are_valid(path: Path) -> None:
     names = run.names
     faults = faults_of(file, names)
     assert faults and {fault.who for fault in faults} <= {SYNCER, *names}
-    assert run.local.min_step_s > 0, "steps are paced, or the figures mean nothing"
+    assert run.local.min_step_s > 0, "steps are paced, or the results mean nothing"
 
 
 def test_budget_lasts_until_the_last_fault_can_heal() -> None:

@@ -117,7 +117,7 @@ def test_link_forwards_bytes_and_the_end_of_a_connection(dial: Dial, echo: Echo)
     assert echo.ends.acquire(timeout=LIMIT_S)
 
 
-def test_cut_link_holds_bytes_back_until_it_is_mended(dial: Dial, links: Links) -> None:
+def test_cut_link_holds_bytes_back_until_it_is_restored(dial: Dial, links: Links) -> None:
     cut, whole = dial(0), dial(1)
     assert ask(cut, b"before") == b"before"
     links.shape([0], CUT, CUT)
@@ -145,7 +145,7 @@ def test_a_link_cut_towards_the_syncer_still_passes_what_comes_from_it(
     assert bytes(echo.heard) == b"open, asked"
 
 
-def test_new_connection_waits_until_the_link_is_mended(dial: Dial, links: Links) -> None:
+def test_new_connection_waits_until_the_link_is_restored(dial: Dial, links: Links) -> None:
     links.shape([0], CUT, CUT)
     connection = dial(0)
     connection.sendall(b"hello")

@@ -45,7 +45,7 @@ def test_checksums_depend_on_the_key_and_the_pass() -> None:
         assert not other.items() & samples_of(TOKENS).items()
 
 
-def test_tiny_data_set_has_no_samples() -> None:
+def test_tiny_dataset_has_no_samples() -> None:
     assert not samples_of(TOKENS[:7] * 10)
     assert samples_of(TOKENS[:8] * 10)
 

@@ -219,7 +219,7 @@ def test_first_batch_waits_for_a_lease_up_to_a_limit(
 
 
 @pytest.mark.parametrize("dataset_items", [0, 61])
-def test_unleased_data_set_is_read_in_the_learners_own_order(
+def test_unleased_dataset_is_read_in_the_learners_own_order(
     dataset_items: int,
     syncer: Lender,
     join: Callable[[], Learner],

@@ -292,7 +292,7 @@ def test_evaluations_are_never_sliced_and_new_training_loaders_are() -> None:
     shard = iter(loader_of(rows=range(500, 600), batch_size=8))
     next(shard)
     dealer.stepped()
-    assert len(next(shard)) == 4, "a new data set, from the step after its first"
+    assert len(next(shard)) == 4, "a new dataset, from the step after its first"
     model.eval()
     assert len(next(iter(training))) == 8
 

@@ -1,4 +1,4 @@
-"""Two data sets only get the same fingerprint if their rows were read, and are the same."""
+"""Two datasets only get the same fingerprint if their samples were read, and are the same."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Features:
 
 
 @pytest.mark.parametrize("row", [lambda n: Features([n]), lambda n: {"image": Path(str(n))}])
-def test_halves_of_a_data_set_differ(row: Callable[[int], object]) -> None:
+def test_halves_of_a_dataset_differ(row: Callable[[int], object]) -> None:
     first, again, second = (fingerprint([*map(row, range(n, n + 50))]) for n in (0, 0, 50))
     assert first == again != second
 

@@ -107,7 +107,7 @@ def main() -> None:
     if is_pretend:
         seen["faults"] = sorted(pretend_gpu.faults)
     else:
-        contexts = [f"cuda:{card}" for card in (0, 1) if soft_gpu.library().has_context(card)]
+        contexts = [f"cuda:{gpu}" for gpu in (0, 1) if soft_gpu.library().has_context(gpu)]
         seen |= {"waits": sorted(set(waits)), "device": device, "contexts": contexts}
     with Path(record).open("a") as out:
         out.write(json.dumps(seen) + "\n")  # one write, because all ranks append to this file

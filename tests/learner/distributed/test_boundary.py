@@ -148,7 +148,7 @@ def test_more_jobs_than_rooms_take_turns() -> None:
         assert not any(sent(operations, cut).any() for cut in cuts)
 
 
-def test_too_little_memory_is_said_with_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_little_memory_is_said_with_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     tensors = {"w": torch.empty(1, 1).expand(25_000, 10_000)}
     layout = Layout.from_tensors(tensors, 8)
     monkeypatch.setattr(setup, "free_memory_bytes", lambda: 10**9)

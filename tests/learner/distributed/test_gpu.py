@@ -54,10 +54,10 @@ def assert_learned(islands: Islands, site: str, ends: list[dict[str, Any]]) -> N
 
 @one_site
 @pytest.mark.parametrize("site", ON_CUDA)
-def test_site_learns_on_its_own_cards_and_never_waits_for_them(
-    islands: Islands, site: str, two_cards: dict[str, str], monkeypatch: pytest.MonkeyPatch
+def test_site_learns_on_its_own_gpus_and_never_waits_for_them(
+    islands: Islands, site: str, two_gpus: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in warm.cold(two_cards).items():
+    for name, value in warm.cold(two_gpus).items():
         monkeypatch.setenv(name, value)
     ends = train(islands, site, "-m", "soft_gpu")
     assert_learned(islands, site, ends)
@@ -81,10 +81,10 @@ def test_pretend_gpu_notices_a_removed_wait(islands: Islands, removed: str) -> N
     assert any(fault.startswith("memory was") for fault in seen["faults"]), seen
 
 
-def test_tests_for_a_real_gpu_pass_on_the_software_one(two_cards: dict[str, str]) -> None:
+def test_tests_for_a_real_gpu_pass_on_the_software_one(two_gpus: dict[str, str]) -> None:
     """Except for the one about NCCL, which is only gloo here."""
     tests = "-m", "pytest", str(SITE.with_name("test_cuda.py")), "-k", "not nccl"
     command = [sys.executable, "-m", "soft_gpu", *tests, "-p", "no:cacheprovider"]
-    variables = warm.cold() | two_cards
+    variables = warm.cold() | two_gpus
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0 and "skipped" not in done.stdout, done.stdout + done.stderr

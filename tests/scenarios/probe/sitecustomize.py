@@ -9,7 +9,7 @@ what Atoll decides or computes.
     SCENARIO_STEP_S      a pause in every step: a tiny model would outrun any network
     SCENARIO_TILE_NUMEL  smaller tiles, so that a small model gets several mergers
 
-On the software GPU, it adds to the file `waits` there who has waited for the card during a step.
+On the software GPU, it adds to the file `waits` there who has waited for the GPU during a step.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ lines to `$PROBE_FOLDER/SITE.PID`:
 
     ["tokens", 1024, [5, 17, ...]]    these went into an embedding with 1,024 rows
     ["picture", "9f3a..."]            a picture with this checksum went into a convolution
-    ["loaded", "9f3a...", 17]         a loader made that picture from row 17 of its data set
+    ["loaded", "9f3a...", 17]         a loader made that picture from sample 17 of its dataset
     ["rate", 0.001]                   an optimizer took a step
 
 A tiny model's steps would outrun any merge, so a step takes at least `$PROBE_STEP_S` seconds.

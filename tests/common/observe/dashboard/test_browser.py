@@ -78,7 +78,7 @@ def test_dashboard_follows_a_run_through_a_restart(tmp_path: Path, dashboard: An
         assert HOSTILE in text(dashboard, "#learners"), "a text, and nothing more"
         steps = text(dashboard, "#totals")
         merger.round()
-        until(lambda: text(dashboard, "#totals") != steps, "figures that move")
+        until(lambda: text(dashboard, "#totals") != steps, "numbers that move")
 
         lost_s = time.monotonic()
         ben.close()

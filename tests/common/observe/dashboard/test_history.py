@@ -1,4 +1,4 @@
-"""The history for the dashboard: events, figures and what learners were doing."""
+"""The history for the dashboard: events, metrics and what learners were doing."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ def test_goodput_weights_learners_by_time_not_speed(tmp_path: Path, merged: str)
             }
             of_run = {"trained": 1010 * second + 1, "merged": speeds[merged] * second}
             history.add(last | of_run | {"learners": learners})
-    figures = history.past.points[-1]
-    assert figures.merged_s / figures.asked_s == pytest.approx(0.5)
+    point = history.past.points[-1]
+    assert point.merged_s / point.asked_s == pytest.approx(0.5)
 
 
-def test_old_figures_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
+def test_old_metrics_of_a_long_run_are_thinned_out(tmp_path: Path) -> None:
     history = History(FolderBlobs(tmp_path))
     (status,) = statuses(1, 1)
     with ticking():

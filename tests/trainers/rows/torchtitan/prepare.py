@@ -1,4 +1,4 @@
-"""Writes plain texts, as in the data set of torchtitan's example."""
+"""Writes plain texts, as in the dataset of torchtitan's example."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Writes conversations, as in the data set of trl's example."""
+"""Writes conversations, as in the dataset of trl's example."""
 
 import json
 from pathlib import Path

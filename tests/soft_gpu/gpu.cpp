@@ -13,16 +13,16 @@ struct CUDAHooks final : CUDAHooksInterface {
   CUDAHooks(CUDAHooksArgs) {}
   void init() const override {}
   bool isBuilt() const override { return true; }
-  bool isAvailable() const override { return soft_gpu::num_cards > 0; }
-  bool hasCUDA() const override { return soft_gpu::num_cards > 0; }
-  int getNumGPUs() const override { return soft_gpu::num_cards; }
-  DeviceIndex deviceCount() const override { return soft_gpu::num_cards; }
-  DeviceIndex getCurrentDevice() const override { return soft_gpu::current_card; }
-  DeviceIndex current_device() const override { return soft_gpu::current_card; }
-  bool hasPrimaryContext(DeviceIndex card) const override { return soft_gpu::used_cards >> card & 1; }
+  bool isAvailable() const override { return soft_gpu::num_gpus > 0; }
+  bool hasCUDA() const override { return soft_gpu::num_gpus > 0; }
+  int getNumGPUs() const override { return soft_gpu::num_gpus; }
+  DeviceIndex deviceCount() const override { return soft_gpu::num_gpus; }
+  DeviceIndex getCurrentDevice() const override { return soft_gpu::current_gpu; }
+  DeviceIndex current_device() const override { return soft_gpu::current_gpu; }
+  bool hasPrimaryContext(DeviceIndex gpu) const override { return soft_gpu::used_gpus >> gpu & 1; }
   bool isPinnedPtr(const void* pointer) const override { return soft_gpu::pinned_block_at(pointer); }
   Allocator* getPinnedMemoryAllocator() const override { return &soft_gpu::pinned_allocator; }
-  Allocator* getCUDADeviceAllocator() const override { return &soft_gpu::card_allocator; }
+  Allocator* getCUDADeviceAllocator() const override { return &soft_gpu::gpu_allocator; }
   Generator getNewGenerator(DeviceIndex) const override { return detail::createCPUGenerator(); }
 
   const Generator& getDefaultGenerator(DeviceIndex) const override {
@@ -77,16 +77,16 @@ void register_kernels() {
 
 void after_fork_in_child() {
   mutex = new std::recursive_mutex;  // the old one belongs to the parent's thread
-  is_bad_fork = used_cards != 0;
+  is_bad_fork = used_gpus != 0;
 }
 
 // What Python calls.
 extern "C" {
 
 void plug_in(int count) {
-  num_cards = count;
+  num_gpus = count;
   c10::impl::registerDeviceGuard(at::kCUDA, new Backend);
-  c10::SetAllocator(at::kCUDA, &card_allocator);
+  c10::SetAllocator(at::kCUDA, &gpu_allocator);
   at::setHostAllocator(at::kCUDA, &pinned_allocator);
   pthread_atfork([] { mutex->lock(); }, [] { mutex->unlock(); }, after_fork_in_child);
   register_kernels();
@@ -94,9 +94,9 @@ void plug_in(int count) {
 
 void call_on_wait(void (*callback)(const char* why)) { on_wait = callback; }
 void resize_to(c10::StorageImpl* storage, int64_t size) { resize_storage(storage, size); }
-int64_t bytes_used(int card) { return used_bytes[card]; }
-int64_t most_bytes_used(int card) { return peak_bytes[card]; }
-bool has_context(int card) { return used_cards >> card & 1; }
+int64_t bytes_used(int gpu) { return used_bytes[gpu]; }
+int64_t most_bytes_used(int gpu) { return peak_bytes[gpu]; }
+bool has_context(int gpu) { return used_gpus >> gpu & 1; }
 
 }  // extern "C"
 
