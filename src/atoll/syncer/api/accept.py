@@ -252,7 +252,7 @@ class Connections:
             connection.close()
 
     async def _serve(self, connection: socket.socket, protocol: web.RequestHandler) -> None:
-        """LoaderState a connection to a merger if it carries tiles, and otherwise to the HTTP server."""
+        """Hand a connection to a merger if it carries tiles, and otherwise to the HTTP server."""
         number = next(self._numbers)
         handshake: dict[str, Any] = {}
         if self._tls is not None:

@@ -227,7 +227,7 @@ class TransferDesk:
             reserved.checking, reserved.touched_s = None, time.monotonic()
 
     def _hand_to_core(self, pseudo_gradient: PseudoGradient, checked: Checked, pass_: Pass) -> None:
-        """LoaderState a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
+        """Hand a complete pseudo-gradient to the core. Raises Refusal if it isn't needed."""
         defect = "" if checked.is_finite else "non_finite"
         if checked.codecs - {codec_of(pseudo_gradient.coding, self._context.settings.uplink)}:
             # It must use the codec it claims: fewer bits are judged more leniently.
