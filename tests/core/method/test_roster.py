@@ -31,19 +31,19 @@ def test_new_life_is_away_until_it_connects() -> None:
 def test_learner_is_busy_after_three_step_times_without_a_step() -> None:
     roster, member = live()
     assert roster.expire(2.9, S) == []
-    assert roster.idle(member, 3.5, 3.5, S)
+    assert roster.note_step_age(member, 3.5, 3.5, S)
     assert member.state == BUSY
 
 
 def test_busy_depends_on_the_learners_own_step_time() -> None:
     roster, member = live(step_s=10.0)
-    assert not roster.idle(member, 29.0, 29.0, S)
-    assert roster.idle(member, 31.0, 31.0, S)
+    assert not roster.note_step_age(member, 29.0, 29.0, S)
+    assert roster.note_step_age(member, 31.0, 31.0, S)
 
 
 def test_learner_is_not_busy_before_its_first_step() -> None:
     roster, member = live(step_s=0.0)
-    assert not roster.idle(member, 9.0, 9.0, S), (
+    assert not roster.note_step_age(member, 9.0, 9.0, S), (
         "the first step may take long, because it is compiled"
     )
 
@@ -60,14 +60,14 @@ def test_learner_without_steps_is_busy_but_connected() -> None:
     for second in range(2, 40, 2):
         member.heard_s = float(second)
         roster.expire(float(second), S)
-        roster.idle(member, float(second), float(second), S)
+        roster.note_step_age(member, float(second), float(second), S)
     assert member.state == BUSY
 
 
 def test_learner_can_report_itself_as_busy() -> None:
     roster, member = live()
-    assert roster.busy(member)
-    assert not roster.busy(member), "reported once"
+    assert roster.set_busy(member)
+    assert not roster.set_busy(member), "reported once"
     assert member.state == BUSY
 
 

@@ -1,15 +1,35 @@
-"""The syncer's side of Decoupled DiLoCo: rounds, quorum, timing and weights.
+"""The syncer's side of Decoupled DiLoCo: when to merge, whose work to merge, and with what weights.
 
-    rounds.py    calls and merges       with schedule.py (what is due), quorum.py (who is awaited),
-                                        admission.py (what may be merged), weights.py (its weight)
-    timing.py    how long a round is    with intervals.py and sync_interval.py (what the links need)
-    members.py   who takes part         with roster.py (who is live, busy or away), guests.py (whose
-                                        claims are trusted), stalls.py (sites that hang)
-    reports.py   what learners say      with unmerged.py (their work that isn't merged yet)
-    news.py      what learners are told
-    phases.py    from start to end      with ending.py (the last work)
-    state.py     what they all share    with journal.py (decisions on disk)
+The model is split into *fragments*. In a *round*, the syncer *calls* one fragment: it asks each
+learner for a *pseudo-gradient*, the change that its training has made to that fragment. Once enough
+have arrived, they are merged into the fragment's next *version*. `core/syncer/core.py` walks
+through one round, and is the best place to start.
 
-The method knows nothing about datasets, epochs or learning rates. It asks the workload about those,
-through `interface.py`.
+    Rounds
+      rounds.py         opens and closes rounds, and publishes versions
+      schedule.py       which fragment is due, by step counts
+      quorum.py         which learners a round waits for
+      admission.py      whether a pseudo-gradient may be merged
+      weights.py        a pseudo-gradient's weight and scale
+      merge_order.py    the order for one merge, with all weights and credits
+    Timing
+      timing.py         the deadlines of a round, and the gap between two calls
+      sync_interval.py  how many steps the network links need for a round
+      intervals.py      feeds the measured link speeds to sync_interval.py
+    Learners
+      members.py        joining, leaving and being stopped
+      roster.py         which learners are live, busy or away
+      guests.py         limits for untrusted learners
+      stalls.py         detects sites that hang
+      unmerged.py       estimates the work that is trained but not merged yet
+      reports.py        handles the learners' messages
+      news.py           builds the syncer's messages
+    The run
+      phases.py         the run's phases, from the initial weights to the end
+      ending.py         collects the last work when the run ends
+      state.py          the state that all of these modules share
+      journal.py        writes decisions to the log, and reads them back
+
+This package knows nothing about datasets, epochs or learning rates. It asks `core/workload/` about
+those, through `interface.py`.
 """

@@ -1,32 +1,30 @@
-"""Guests: learners whose claims the syncer doesn't take on trust.
+"""Limits the influence of *guests*: learners whose claims the syncer doesn't trust.
 
-The syncer can't watch anybody train. Speed, steps and tokens are only claims, yet many decisions
-depend on them. Say that a, b and c take one step per second, and x claims fifty. If x is trusted,
-it sets the pace, and rounds close before the others can answer. Three out of four merges then
-contain only x's work, with nothing to compare it to.
+The syncer can't watch anybody train. A learner's speed, steps and tokens are only claims, yet many
+decisions depend on them. Say that a, b and c take one step per second, and x claims fifty. If x is
+trusted, it sets the pace, and rounds close before the others can answer. Three out of four merges
+then contain only x's work, with nothing to compare it to.
 
-A learner that really is fifty times as fast sends the same messages. So the invite decides: a
-learner with an invite of its own is a guest, unless its role is "trusted". There is one rule:
+A learner that really is fifty times as fast sends the same messages. So the learner's invite
+decides: a learner with an invite of its own is a guest, unless the invite's role is "trusted".
 
-    **The trusted learners run the run. Guests ride along.**
+**A guest's work is merged, but only trusted learners steer the run.** A guest never counts towards
+the quorum K, and has no say in when a round begins or how long it lasts. It hears every call, and
+its pseudo-gradient waits for the next merge, like a late one from a trusted learner. It doesn't
+supply the initial weights, gets no share of the run's data, and isn't waited for at the end.
 
-A guest never counts towards K, and has no say in when a round begins or how long it lasts. It hears
-every call, and its pseudo-gradient waits for the next merge, like a trusted learner's late one. It
-supplies no version 0, gets no leases, and isn't waited for at the end. Guests are never compared
-with each other, so it doesn't matter how many there are, or whether they agree.
+**A guest's weight in a merge is capped twice.** Each guest's steps and tokens are capped by the
+highest claims of the trusted learners (`with_capped_claims`). Then all guests together get at most
+`guest_share` of the total weight (`within_share`). With a share of 0.2:
 
-A guest's claims are capped twice. Each guest counts at most like the best trusted learner
-(`counted`). And together they get at most `guest_share` of a merge's weight
-(`within_share`). With a share of 0.2:
+                            trusted a, b   guests x, y, z
+    claimed weight          100, 100       100, 100, 5000
+    after the first cap     100, 100       100, 100, 120
+    after the second cap    100, 100       16, 16, 18
 
-                       trusted a, b   guests x, y, z
-    claimed weight     100, 100       100, 100, 5000
-    each is capped     100, 100       100, 100, 120
-    together           100, 100       16, 16, 18
-
-Guests use up none of the budget, so they can't shorten the trusted learners' training.
-`tensors/trust.py` compares the values that they send with those of the trusted learners. In a run
-without guests, nothing here has any effect.
+Guests' work doesn't count towards the run's length, so they can't shorten the trusted learners'
+training. `tensors/trust.py` compares the values that guests send with those of the trusted
+learners. Guests are never compared with each other, so they gain nothing by agreeing.
 """
 
 from __future__ import annotations
@@ -43,11 +41,12 @@ from atoll.core.method.weights import term_of
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import LIVE
 
-LONGER_TEXTS = 1.1
+TOKENS_TOLERANCE = 1.1
 """A guest may exceed the trusted tokens per step by this factor, as texts vary in length."""
 OUTLIERS_IN_A_ROW = 4
-"""If this many consecutive pseudo-gradients disagree with the others, somebody should check the
-learner. A single one may be a fluke, such as the first one after a restart.
+"""After this many consecutive outliers (pseudo-gradients that disagree with the others), a learner
+gets a warning, and a guest also loses its weight. A single outlier may be a fluke, such as the
+first pseudo-gradient after a restart.
 """
 
 
@@ -57,13 +56,13 @@ def is_called(state: MethodState, fragment: Fragment, member: Member) -> bool:
     return is_asked and member.answered[fragment.number] < fragment.round_number
 
 
-# ---------------------------------------------------------------- what their claims count for
+# ---------------------------------------------------------------- capping the guests' claims
 
 
 def within_share(
     amounts: Mapping[str, float], guests: Container[str], share: float
 ) -> dict[str, float]:
-    """The amounts, with those of the guests scaled down to at most this share of the sum."""
+    """Scale down the guests' amounts so that together they are at most `share` of the total."""
     of_guests = math.fsum(amount for name, amount in amounts.items() if name in guests)
     of_trusted = math.fsum(amount for name, amount in amounts.items() if name not in guests)
     factor = min(1.0, share / (1 - share) * of_trusted / of_guests) if of_guests else 1.0
@@ -75,37 +74,36 @@ def _highest_trusted(claims: Mapping[str, float], guests: Container[str]) -> flo
     return max((value for name, value in claims.items() if name not in guests), default=0.0)
 
 
-def _token_limits(state: MethodState) -> dict[str, float]:
-    """The cap on each guest's tokens per step. A number in the guest's invite takes precedence."""
+def _tokens_per_step_limits(state: MethodState) -> dict[str, float]:
+    """The cap on each guest's tokens per step. A limit in the guest's invite takes precedence."""
     members, guests = state.roster.members, state.guests
     claims = {
         name: max(member.step_tokens, member.tokens / member.step)
         for name, member in members.items()
         if member.step > 0
     }
-    usual = max(1.0, LONGER_TEXTS * _highest_trusted(claims, guests))
+    usual = max(1.0, TOKENS_TOLERANCE * _highest_trusted(claims, guests))
     return {name: guests[name] or usual for name in members if name in guests}
 
 
-def counted(
+def with_capped_claims(
     state: MethodState, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
 ) -> dict[str, PseudoGradient]:
-    """The pseudo-gradients, with each guest's steps and tokens capped.
+    """The pseudo-gradients of a merge, with each guest's steps and tokens capped.
 
-    For each version since its last merge, a guest is credited with at most as many steps as a
-    trusted learner has in this merge.
+    For each version since a guest's work was last merged, the guest is credited with at most as
+    many steps as the busiest trusted learner has in this merge.
     """
     capped = dict(pseudo_gradients)
     most_steps = _highest_trusted(
         {name: each.steps for name, each in pseudo_gradients.items()}, state.guests
     )
-    for name, limit in _token_limits(state).items():
+    for name, limit in _tokens_per_step_limits(state).items():
         if name not in pseudo_gradients:
             continue
         pseudo_gradient, last_merged = pseudo_gradients[name], fragment.marks.get(name)
-        num_versions = (
-            fragment.version + 1 - (last_merged.version if last_merged else pseudo_gradient.base)
-        )
+        since_version = last_merged.version if last_merged else pseudo_gradient.base
+        num_versions = fragment.version + 1 - since_version
         steps = int(min(pseudo_gradient.steps, num_versions * most_steps))
         tokens = max(1, round(steps * min(pseudo_gradient.tokens / pseudo_gradient.steps, limit)))
         capped[name] = replace(
@@ -114,30 +112,31 @@ def counted(
     return capped
 
 
-def terms(
+def merge_terms(
     state: MethodState,
     settings: ProtocolSettings,
     fragment: Fragment,
     pseudo_gradients: dict[str, PseudoGradient],
-    counted: dict[str, PseudoGradient],
+    capped: dict[str, PseudoGradient],
 ) -> list[MergeTerm]:
-    """The terms of a merge, sorted by learner, with the weights of the `counted`
-    pseudo-gradients.
+    """The terms of a merge, for trusted learners and guests alike, sorted by learner.
 
-    A guest that keeps being left out gets no weight, so that it takes none from the other guests.
-    Its work is still judged, and counts again once it agrees.
+    The terms contain the original `pseudo_gradients`, but their weights come from `capped`, the
+    result of `with_capped_claims`. A guest that keeps sending outliers gets weight 0, so that it
+    takes no weight from other guests. Its work is still compared, and counts again once it agrees.
     """
 
-    def made_of(pseudo_gradient: PseudoGradient) -> MergeTerm:
+    def term_for(pseudo_gradient: PseudoGradient) -> MergeTerm:
         return term_of(pseudo_gradient, fragment.version, settings, fragment.needed_steps)
 
     weights = {}
-    for name, pseudo_gradient in counted.items():
-        is_out = name in state.guests and state.roster.members[name].outliers >= OUTLIERS_IN_A_ROW
-        weights[name] = 0.0 if is_out else made_of(pseudo_gradient).weight
+    for name, pseudo_gradient in capped.items():
+        keeps_disagreeing = state.roster.members[name].outliers >= OUTLIERS_IN_A_ROW
+        is_excluded = name in state.guests and keeps_disagreeing
+        weights[name] = 0.0 if is_excluded else term_for(pseudo_gradient).weight
     weights = within_share(weights, state.guests, settings.guest_share)
-    made = {name: made_of(each) for name, each in sorted(pseudo_gradients.items())}
+    uncapped_terms = {name: term_for(each) for name, each in sorted(pseudo_gradients.items())}
     return [
         replace(term, weight=weights[name], is_guest=name in state.guests)
-        for name, term in made.items()
+        for name, term in uncapped_terms.items()
     ]

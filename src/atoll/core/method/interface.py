@@ -1,15 +1,22 @@
-"""The only interface between the method (rounds and merges) and the workload (the user's job).
+"""The interface between the two halves of the syncer's core, the *method* and the *workload*.
 
-    method  --- `Workload` --->  workload     asks questions, and reports what has happened
-    method  <-- `RunView` -----  workload     reads the roster and the phase, and changes neither
+The method (`core/method/`) runs rounds and merges. The workload (`core/workload/`) knows the user's
+training job: its data, its length and its learning rate.
+
+    method  --- `Workload` --->  workload     the method asks questions, and reports events
+    method  <-- `RunView` -----  workload     the workload reads the method's state, never writes it
 
 Say that site b's work is about to be merged. The method knows that b took 24 steps, and gives them
-a weight. Only the workload knows that each step had half a batch of a dataset that is ahead of the
-others. So the method asks it to `weigh` and `credit` the work, and calls `on_version` once the
-merge is on disk.
+a weight. Only the workload knows that each step had half a batch, from a dataset that is ahead of
+the other datasets. So the method asks the workload to `weigh` and `credit` the work, and calls
+`on_version` once the merge is on disk.
 
 The method imports nothing from the workload, and the workload imports only this file from the
-method. `tests/test_structure.py` enforces both. Only calls that get a `Recorder` have effects.
+method. `tests/test_structure.py` enforces both. The workload can only log or send something in the
+calls that get a `Recorder`.
+
+Terms: a *life* lasts from when a site's process joins until it leaves. A *record* is a decision
+that is written to the run's log. A `Standing` is a site's status report.
 """
 
 from __future__ import annotations
@@ -30,12 +37,12 @@ from atoll.core.states import Ending, Outcome, Stop
 Fields = dict[str, str]
 """The content of a record in the log."""
 Command = ev.RetireAsked | ev.Finished | ev.Listed | ev.GaveUp
-"""What the user or a supervisor says about sites."""
+"""An event in which the user, `atoll up` or a site's supervisor says something about sites."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """Why a site can't train beside the others. `stops_all`: the others are stopped too."""
+    """Why a site can't train beside the other sites. With `stops_all`, all sites are stopped."""
 
     site: str
     reason: Reason
@@ -43,7 +50,11 @@ class Rejection:
 
 
 class Weighed(NamedTuple):
-    """The terms of a merge in which work counts by shares, and the fragment's new `leads`."""
+    """The terms of a merge with their final weights and scales.
+
+    If each dataset gets a fixed share of the model, `leads` says how far each site's data is ahead
+    of its share after this merge (`workload/shares.py`). Otherwise `leads` is empty.
+    """
 
     terms: tuple[MergeTerm, ...]
     leads: tuple[tuple[str, float], ...]
@@ -58,44 +69,51 @@ class Workload(Protocol):
     # May this site join?
 
     def is_listed(self, name: str) -> bool:
-        """Whether `atoll up` has started this site."""
+        """Whether this site is among those that `atoll up` has most recently started."""
 
     def why_no_length(self, said: Standing) -> Reason | None:
-        """Why a site can't join, if neither it nor the run says how long to train."""
+        """A refusal if neither the site nor the run says how long to train; otherwise None."""
 
     def admit(self, said: Standing) -> Fields | Rejection | None:
-        """Fields for the record of a site's new life. None if the site has to ask again."""
+        """Decide whether a site's job fits the run.
+
+        Returns the fields to add to the record of its new life, or a rejection, or None if the
+        decision has to wait and the site should ask again.
+        """
 
     def check_batches(self, member: MemberView) -> Rejection | None:
-        """Compare the batches in a site's newest report with those of the other sites."""
+        """Reject a site if its newest report shows that it trains on another site's batches."""
 
-    # What does it do next?
+    # What should a site do next?
 
     def orders_for(self, member: MemberView) -> RunProgress:
-        """A site's data, its learning rate, and whether it has to stop."""
+        """The instructions for a site: its data, its learning rate, and whether to stop."""
 
     def warning_for(self, member: MemberView) -> str:
         """A warning for the people at a site; empty if there is none."""
 
     def refresh_orders(self, out: Recorder) -> None:
-        """Adapt all sites' slices and learning rates to their speeds, if that is due."""
+        """Periodically adapt each site's slice of the batch and learning rate to its speed."""
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
         """Grant a site the data that its newest report asks for."""
 
     def finish_data(self, member: MemberView, with_ordered: bool, out: Recorder) -> None:
-        """Record which of a site's data is in the model. See `RunView.merged_step`."""
+        """Record which of a site's data has been merged into the model.
+
+        With `with_ordered`, merges that are still under way count as done.
+        """
 
     def free_data(self, member: MemberView) -> None:
-        """Let other sites have the data that a site still holds."""
+        """Let other sites have the data that is still assigned to this site."""
 
-    # What does its work count?
+    # How much does a site's work count?
 
     def weigh(self, fragment: FragmentView, terms: Sequence[MergeTerm]) -> Weighed | None:
-        """Scale a merge's terms by the shares of their data. None if work counts by tokens."""
+        """Scale a merge's terms by their datasets' shares. None if the run doesn't use shares."""
 
     def credit(self, term: MergeTerm, num_tokens: int) -> Credit:
-        """How much of the run's length a trusted site's term does."""
+        """How much a trusted site's term contributes towards the run's length."""
 
     # What pace does the run need?
 
@@ -106,24 +124,27 @@ class Workload(Protocol):
         """How long these sites would take for the whole run; infinite if that is unknown."""
 
     def needs_every_site(self) -> bool:
-        """Whether rounds have to be long enough for the slowest link."""
+        """Whether every site's data is needed, so that rounds must fit the slowest link."""
 
     def is_merging_paused(self) -> bool:
-        """Whether merges give work no weight, because they wait for some site's data."""
+        """Whether merges give all work zero weight, because some site's data is missing."""
 
     def expects_a_site_back(self) -> bool:
-        """Whether a trusted site has only just gone missing."""
+        """Whether a trusted site has gone missing so recently that it may still return."""
 
     # Is the run over?
 
     def update_progress(self, out: Recorder) -> None:
-        """After every event: count again, and notify the sites that have to stop or go on."""
+        """Recount the progress after every event. Notify sites that must stop or continue."""
 
     def why_stop(self) -> Stop | None:
-        """Why the run has to begin to end now, if it has to."""
+        """Why the run should start ending now; None if it should keep training."""
 
     def judge(self, stop: Stop, may_retry: bool) -> Ending | None:
-        """How the run ends, after its last merge. None if it has to make up for lost work."""
+        """Decide the run's outcome after its last merge.
+
+        Returns None if the run should train again to make up for lost work.
+        """
 
     def next_deadline_s(self) -> float:
         """When `why_stop` may change its answer without any other event."""
@@ -131,30 +152,33 @@ class Workload(Protocol):
     # What has happened.
 
     def apply(self, kind: str, fields: Fields) -> None:
-        """Apply a record, live or from the log. The view doesn't show that record yet."""
+        """Apply a record, new or replayed. The `RunView` doesn't reflect the record yet."""
 
     def on_join(self, member: MemberView, out: Recorder) -> Mapping[str, str]:
         """A life has begun, and its record was just applied. Returns new warnings, by site."""
 
     def on_step(self, member: MemberView, num_steps: int) -> None:
-        """A site has reported this many more steps."""
+        """A site has reported `num_steps` more steps."""
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
-        """A site has this much work to merge in each fragment, in the run's steps or tokens."""
+        """Update a site's unmerged work: one amount per fragment, in steps or tokens."""
 
     def on_version(self, merge: Merge, spent_before: int, is_recovered: bool) -> None:
-        """A merge is on disk, or was read from the log."""
+        """A merge is on disk, or was replayed from the log (`is_recovered`).
+
+        `spent_before` is how much of the run's length was merged before it.
+        """
 
     def on_cosines(self, merge: Merge, cosines: Iterable[tuple[str, float]], out: Recorder) -> None:
-        """The mergers have measured how well each site's work agreed with the rest."""
+        """A merge has measured the cosine similarity of each site's work with the others'."""
 
     def on_reconnect(self) -> None:
-        """A site is back, after all of them were away."""
+        """The first site has reconnected after all sites were away."""
 
     def on_departure(
         self, member: MemberView, has_left: bool, why: str, since_s: float, out: Recorder
     ) -> Fields:
-        """A life is about to end. Returns fields for its record."""
+        """A life is about to end. Returns the fields to add to its `departed` record."""
 
     def on_loop_end(self, member: MemberView, num_unsent_steps: int, out: Recorder) -> None:
         """A site has left because its loop has ended."""
@@ -163,7 +187,7 @@ class Workload(Protocol):
         """A site has left, and all of its work is merged or dropped."""
 
     def on_command(self, command: Command, was_member: bool, out: Recorder) -> None:
-        """Record a command. The method has already ended the site's life, if it `was_member`."""
+        """Record a command. If the site `was_member`, the method has already ended its life."""
 
     def on_restart(self) -> None:
         """The syncer has restarted, and has read its log."""
@@ -173,7 +197,7 @@ class Workload(Protocol):
 
 
 class Recorder(Protocol):
-    """The effects that the workload may have. `journal.py` and `effects.py` explain them."""
+    """Lets the workload write records, notify sites and log. Implemented by `Journal`."""
 
     def record(self, kind: str, fields: Fields, reason: Reason, wait: bool) -> None: ...
     def notify(self, names: Iterable[str]) -> None: ...
@@ -182,7 +206,7 @@ class Recorder(Protocol):
 
 
 class MemberView(Protocol):
-    """One learner's current life. `Member` in `roster.py` explains the fields."""
+    """A read-only view of one learner. `Member` in `roster.py` documents the fields."""
 
     name: str
     incarnation: int
@@ -206,7 +230,7 @@ class MemberView(Protocol):
 
 
 class RosterView(Protocol):
-    """All learners. `Roster` in `roster.py` explains the methods."""
+    """A read-only view of all learners. `Roster` in `roster.py` documents the methods."""
 
     @property
     def members(self) -> Mapping[str, MemberView]: ...
@@ -218,7 +242,7 @@ class RosterView(Protocol):
 
 
 class FragmentView(Protocol):
-    """A fragment's newest version. `Fragment` in `state.py` explains the fields."""
+    """A read-only view of one fragment. `Fragment` in `state.py` documents the fields."""
 
     version: int
     spent: int
@@ -229,7 +253,7 @@ class FragmentView(Protocol):
 
 
 class RunView(Protocol):
-    """The state of the rounds. `MethodState` in `state.py` explains the fields."""
+    """A read-only view of the method's state. `MethodState` in `state.py` documents the fields."""
 
     now_s: float
     phase: str

@@ -1,28 +1,25 @@
-"""Fits a run to its links: collects what was measured, and applies the sync interval
-(`core/method/sync_interval.py`).
+"""Keeps a run's sync interval in line with the measured speeds of its network links.
 
-Each learner reports the speed of its link, measured while bytes move (`core/meter.py`). So slow
-steps, an evaluation or a crash don't look like a slow link. A site whose transfers are stuck
-doesn't count, and neither does one that has been away for a whole round.
+The *sync interval* is the number of steps between two merges of a fragment of the model. It is at
+least H, and longer if a link needs more time. `sync_interval.py` computes it, as a pure function.
+This module gathers the inputs from the learners' reports, stores the result in `state.interval`,
+and logs changes. `update` is called after every report.
 
-The sync interval only widens the gap between two calls (`timing.py`), so a change takes effect at
-once.
+Each learner measures its link only while bytes are moving (`core/meter.py`), so slow steps, an
+evaluation or a crash don't look like a slow link. A longer sync interval widens the gap between two
+*calls* (requests for a fragment's pseudo-gradients, see `timing.py`), so a change takes effect at
+once. There are three special cases:
 
-**A site with several processes** holds a buffer for two steps with each cut and each install. Its
-four buffers are then just enough for one fragment per step, so calls are a bit further apart.
-
-**A site that is yet to come** is assumed to have a thin link. Sites take unlike times to load a
-large model. With short rounds meanwhile, one that is three minutes late would first have to
-download for 40 minutes (8 billion parameters at 100 Mbit/s). This way it can start at once.
-
-**Calls pause while a link is first measured.** At 2 Mbit/s the first tiles take half a minute. In
-that time a site beside the syncer would make several versions, and the thin link would need minutes
-to download each of them.
-
-**Limits follow the sync interval**: how old a pseudo-gradient may be, how much it weighs, and how
-long a round may take. If a link recovers and the sync interval falls from 204 to 24,
-pseudo-gradients of 204 steps are still on their way. So limits use the longest sync interval of a
-fragment's last few rounds (`Fragment.needed_steps`).
+1. **A site that hasn't joined yet** is assumed to have 100 Mbit/s. Sites differ in how long they
+   take to load a large model. If rounds were short meanwhile, a site that is three minutes late
+   would have to download versions for 40 minutes before it could start (8 billion parameters at 100
+   Mbit/s).
+2. **Calls pause while a link is first measured.** At 2 Mbit/s that takes half a minute. In that
+   time a site beside the syncer would produce several versions, and the slow link would need
+   minutes to download each of them.
+3. **The sync interval falls**, say from 204 to 24 because a link has recovered. Pseudo-gradients of
+   204 steps are then still on their way, and should keep their weight. So weights use the longest
+   sync interval of a fragment's last few rounds (`Fragment.needed_steps`).
 """
 
 from __future__ import annotations
@@ -51,14 +48,15 @@ from atoll.core.states import AWAY, INITIAL, TRAINING
 from atoll.core.troubles import TOO_SLOW, UNSENT, sentence
 from atoll.core.wording import shown_speed
 
-EVERY_S = 0.25
-"""How often to work out the sync interval. With hundreds of learners, every report would be too
-often.
+UPDATE_EVERY_S = 0.25
+"""How often to recompute the sync interval. Doing it for every report would be too slow with
+hundreds of learners.
 """
 AWAITED_BYTES_S = 100e6 / 8
-"""The speed that is assumed for a site that is yet to come."""
+"""The link speed that is assumed for a site that hasn't joined yet, in bytes per second."""
 WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
-WORTH_TELLING = 1.5
+"""For each coding, the words that follow "a round takes N steps" in messages."""
+LOGGED_CHANGE = 1.5
 """The log mentions the sync interval again when it has changed by this factor."""
 
 
@@ -69,18 +67,23 @@ def update(
     workload: Workload,
     out: Journal,
 ) -> bool:
-    """Work out the sync interval again if it is time. Returns whether a waiting call may be due."""
+    """Recompute the sync interval, unless that was done very recently.
+
+    Returns whether a call is being delayed, so that the caller checks if it may go out now.
+    """
     if not settings.follows_links or not run.up_bytes:
         return False
-    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.fitted_s + EVERY_S:
+    if state.phase not in (INITIAL, TRAINING) or state.now_s < state.fitted_s + UPDATE_EVERY_S:
         return False
     step_s = quorum_step_s(state, settings)
     if not step_s:
         return False
     state.fitted_s = state.now_s
+    # A site with several processes occupies a buffer for two steps whenever it copies or installs a
+    # fragment. Its buffers barely suffice for one call per step, so space calls a bit further.
     state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
     before = state.interval
-    members = [member for member in state.roster.everybody() if _has_a_link(member, state)]
+    members = [member for member in state.roster.everybody() if _does_link_count(member, state)]
     timing = Timing(
         step_s=step_s,
         shortest_steps=settings.H,
@@ -93,10 +96,10 @@ def update(
         is_new_model=state.is_new_model,
     )
     state.interval = interval_for(_links_of(members, state, settings, run), timing, before)
-    _tell(state, settings, before, out)
+    _log_changes(state, settings, before, out)
     for fragment in state.fragments:
         fragment.needed_intervals[-1] = max(fragment.needed_intervals[-1], state.interval.steps)
-    # A link whose first tiles take longer than the whole run isn't worth a pause.
+    # Don't pause calls for a measurement for longer than the whole run would take.
     may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
     state.measuring = []
     if may_pause:
@@ -106,19 +109,19 @@ def update(
     return state.call_at_s < NEVER
 
 
-def is_paused(state: MethodState) -> bool:
-    """Whether a call that is due waits for a link to be measured."""
+def are_calls_paused(state: MethodState) -> bool:
+    """Whether a call that is due is being delayed until a link has been measured."""
     is_waiting = state.phase == TRAINING and state.call_at_s < NEVER
     return is_waiting and bool(state.measuring) and state.now_s < state.new_site_s + AWAITED_S
 
 
 def _has_several_processes(state: MethodState) -> bool:
-    """Whether a trusted learner has. See the top of this file."""
+    """Whether any live, trusted learner trains in more than one process."""
     return any(member.said.steps_ahead > 1 for member in state.trusted_live())
 
 
 def is_being_measured(member: Member, state: MethodState, settings: ProtocolSettings) -> bool:
-    """Whether a trusted learner is waiting for a direction of its link whose speed isn't known."""
+    """Whether a learner has a download or an upload under way whose speed isn't known yet."""
     said = member.said
     if member.state == AWAY:
         return False
@@ -129,16 +132,14 @@ def is_being_measured(member: Member, state: MethodState, settings: ProtocolSett
     for pseudo_gradient in said.sending:
         # The report may be older than the pseudo-gradient's arrival.
         fragment = state.fragments[pseudo_gradient.fragment]
-        if (
-            not fragment.has(pseudo_gradient.id)
-            and refusal(pseudo_gradient, fragment, member, settings) is None
-        ):
+        has_arrived = fragment.has(pseudo_gradient.id)
+        if not has_arrived and refusal(pseudo_gradient, fragment, member, settings) is None:
             return True
     return False
 
 
 def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
-    """Whether a site hasn't joined yet, or its link hasn't been measured."""
+    """Whether one of the M expected sites may still join, or has a link that isn't measured yet."""
     if state.now_s >= state.new_site_s + AWAITED_S:
         return False
     reports = [member.said for member in state.trusted_live()]
@@ -146,9 +147,12 @@ def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
     return is_unknown or len(state.processes) < settings.M
 
 
-def _has_a_link(member: Member, state: MethodState) -> bool:
-    """Whether the learner's link counts. If rounds were short during every brief outage, the site
-    would come back to more versions than its link can catch up with.
+def _does_link_count(member: Member, state: MethodState) -> bool:
+    """Whether the sync interval should allow for this learner's link.
+
+    It doesn't for guests, for sites whose uploads are stuck, or for sites that have been away for a
+    whole sync interval. It does during a brief outage: with short rounds meanwhile, the site would
+    come back to more versions than its link can catch up with.
     """
     is_gone = member.state == AWAY and state.now_s >= member.since_s + state.interval.duration_s
     return member.name not in state.guests and not is_gone and UNSENT not in member.said.troubles
@@ -162,13 +166,16 @@ def _upload_s(member: Member, run: RunSettings) -> float:
 
 
 def _download_s(member: Member, run: RunSettings) -> float:
-    """The same for downloading the changes of every fragment."""
+    """How long this learner needs to download one new version of every fragment; 0 if unknown."""
     bytes_s = member.said.down_bytes_s or member.said.up_bytes_s
     return run.down_bytes / bytes_s if bytes_s else 0.0
 
 
-def all_bytes_s(member: Member, run: RunSettings) -> float:
-    """Twice the time for a learner's remaining work. It may have to catch up before it can cut."""
+def last_transfers_s(member: Member, run: RunSettings) -> float:
+    """How long to allow for a learner's transfers at the end of a run: twice the estimate.
+
+    The learner may have to download older versions before it can upload its last work.
+    """
     missed_rounds = member.said.backlog / len(member.through)
     return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
@@ -176,68 +183,64 @@ def all_bytes_s(member: Member, run: RunSettings) -> float:
 def _links_of(
     members: list[Member], state: MethodState, settings: ProtocolSettings, run: RunSettings
 ) -> list[SiteLink]:
-    rates = {
+    """Describe each member's link and training speed, as the input for `interval_for`."""
+    speeds = {
         member.name: member.tokens_per_s for member in members if member.step and member.step_s
     }
     # A site that is still downloading the model is assumed to train like the others.
-    usual_rate = median(list(rates.values()))
+    usual_speed = median(list(speeds.values()))
     links = []
     for member in members:
         up_s, down_s = _upload_s(member, run), _download_s(member, run)
-        size = run.coding_sizes.get(state.interval.up_coding(member.name), 1.0)
+        relative_size = run.coding_sizes.get(state.interval.up_coding(member.name), 1.0)
         link = SiteLink(
             member.name,
             up_s,
             down_s,
             up_mbit_s=8e-6 * run.up_bytes / up_s if up_s else 0.0,
             down_mbit_s=8e-6 * run.down_bytes / down_s if down_s else 0.0,
-            tokens_per_s=rates.get(member.name, usual_rate),
+            tokens_per_s=speeds.get(member.name, usual_speed),
             missed_rounds=member.said.backlog / settings.P,
-            has_piled_up=_has_piled_up(member, state, size * up_s / settings.P),
+            has_piled_up=_has_piled_up(member, state, relative_size * up_s / settings.P),
         )
         links.append(link)
     return links
 
 
 def _has_piled_up(member: Member, state: MethodState, upload_s: float) -> bool:
-    """Whether a learner's pseudo-gradients queue for its link, as they do after a sudden fall in
-    its speed.
+    """Whether a learner's uploads are queueing, as they do after a sudden drop in its link's speed.
 
-    Two uploads may overlap briefly in any round, but then both are done in twice the time of one.
+    `upload_s` is the time for one upload. Two uploads may overlap briefly in any round, but then
+    both are done within twice that time.
     """
     calls_s = [state.fragments[each.fragment].called_s(each.call) for each in member.said.sending]
-    steps_s = (2 * member.said.steps_ahead - 1) * member.step_s  # until it has cut
-    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + steps_s
+    until_upload_starts_s = (2 * member.said.steps_ahead - 1) * member.step_s
+    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + until_upload_starts_s
 
 
 def _run_steps(members: list[Member], workload: Workload, step_s: float) -> float:
-    """How many steps of `step_s` the whole run takes at the trusted learners' current speed.
+    """The duration of the whole run at the members' current speed, in steps of `step_s` seconds.
 
-    Those that pause or are briefly away count too, or each pause could change who is waited for.
+    Members that are pausing or briefly away count too. Otherwise each pause could change which
+    links are worth waiting for.
     """
     training = [member for member in members if member.step and member.step_s]
     return max(1.0, workload.duration_s(training) / step_s)
 
 
-def _tell(
+def _log_changes(
     state: MethodState, settings: ProtocolSettings, before: SyncInterval, out: Journal
 ) -> None:
-    """Log a sync interval that has changed much, other bits, and new warnings about links."""
-    sync_interval, told = (
-        max(settings.H, state.interval.steps),
-        max(settings.H, state.told_interval),
-    )
-    link = state.interval.link
-    is_passing = state.interval.is_awaiting or (link is not None and link.is_catching_up)
-    has_changed = (
-        max(sync_interval, told) >= WORTH_TELLING * min(sync_interval, told) and not is_passing
-    )
-    if has_changed or state.interval.coding != before.coding:
-        state.told_interval = sync_interval
-        out.note(
-            "sync_interval",
-            explained(state.interval, settings.H) or f"a round takes {sync_interval} steps again",
-        )
+    """Log a large change of the sync interval, a change of coding, and newly too slow links."""
+    interval = state.interval
+    steps, logged_steps = max(settings.H, interval.steps), max(settings.H, state.told_interval)
+    is_catching_up = interval.link is not None and interval.link.is_catching_up
+    is_temporary = interval.is_awaiting or is_catching_up
+    has_changed_much = max(steps, logged_steps) >= LOGGED_CHANGE * min(steps, logged_steps)
+    if (has_changed_much and not is_temporary) or interval.coding != before.coding:
+        state.told_interval = steps
+        text = explanation(interval, settings.H) or f"a round takes {steps} steps again"
+        out.note("sync_interval", text)
     for name, warning in link_warnings(state.interval).items():
         if name not in before.too_slow:
             out.note(TOO_SLOW, warning)
@@ -245,7 +248,7 @@ def _tell(
 
 
 def shown_links(speeds: Speeds) -> dict[str, str]:
-    """Each of these sites, with the speed that it has and that it would need."""
+    """For each site, a text with its name, its link's speed, and the speed that it would need."""
     return {
         name: f"{name} ({shown_speed(has)}, but it needs {shown_speed(needs)})"
         for name, (has, needs) in speeds.items()
@@ -253,13 +256,13 @@ def shown_links(speeds: Speeds) -> dict[str, str]:
 
 
 def link_warnings(interval: SyncInterval) -> dict[str, str]:
-    """What is wrong with each site's link, if anything."""
+    """A warning for each site whose link is too slow for the rounds, by the site's name."""
     links = shown_links(interval.too_slow)
     return {name: sentence(TOO_SLOW, [link]) for name, link in links.items()}
 
 
-def explained(interval: SyncInterval, H: int) -> str:
-    """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
+def explanation(interval: SyncInterval, H: int) -> str:
+    """A sentence that says why rounds are longer than H or use fewer bits; empty if they don't."""
     if interval.steps <= H and interval.coding == USUAL:
         return ""
     steps = max(H, interval.steps)
@@ -272,7 +275,7 @@ def explained(interval: SyncInterval, H: int) -> str:
 
 
 def bottleneck(interval: SyncInterval) -> str:
-    """What sets the sync interval, in the words that follow "because"."""
+    """What limits the sync interval, worded so that it can follow "because"."""
     if interval.is_awaiting:
         return "a site is yet to join, or to measure its link"
     if interval.link is None:

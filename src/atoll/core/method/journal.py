@@ -1,13 +1,15 @@
-"""The syncer's decisions on disk: written before they take effect, and read after a restart.
+"""Writes the syncer's decisions to the run's log, and applies them again after a restart.
 
-An example: learner b asks to take part, and gets life 7.
+A *record* is one such decision, as a kind and some string fields. Normally a record only takes
+effect once it is on disk, so that no learner hears of a decision that a crash could undo. An
+example, in which learner b asks to join:
 
-    `record`          numbers the record, 12, and keeps it in `pending`
-    `Persisted(12)`   it is on disk. Only now does life 7 begin (`apply`), and b is told
+    `record(...)`     gives the record number 12, keeps it in `pending`, and has it written
+    `Persisted(12)`   the driver reports that it is on disk. Only now does b join (`apply`)
 
-If the syncer is killed in between, b has heard nothing and asks again. If it is killed later, the
-record is read from disk (`recovered`), and life 7 continues. In both cases the same code applies
-the record: `apply` in `state.py`.
+If the syncer is killed before the write, b has heard nothing and asks again. If it is killed
+afterwards, the record is read back from the log (`recovered`), and b is still a member. The same
+code applies a record in both cases.
 
 `wait=False` is for decisions that are safe to lose in a crash, because the syncer would make them
 again.
@@ -26,7 +28,7 @@ from atoll.core.settings import ProtocolSettings
 
 
 class Journal(fx.Outbox):
-    """The syncer's outbox. It also writes records, and applies them in order."""
+    """Collects the effects of the current event like any `Outbox`, and also handles records."""
 
     def __init__(self, settings: ProtocolSettings, state: MethodState, workload: Workload):
         super().__init__()
@@ -35,7 +37,10 @@ class Journal(fx.Outbox):
         self._workload = workload
 
     def record(self, kind: str, fields: dict[str, str], reason: Reason, wait: bool) -> None:
-        """Write a decision to disk. With `wait`, it takes effect only once written."""
+        """Have a record written to the log.
+
+        With `wait`, the record takes effect once it is on disk. Otherwise it takes effect now.
+        """
         self._state.record_number += 1
         number = self._state.record_number
         if wait:
@@ -50,16 +55,17 @@ class Journal(fx.Outbox):
         self._state.apply(kind, fields, self._settings)
 
     def recovered(self, event: ev.RecordRecovered) -> None:
-        """A record was read back from the log."""
+        """Apply a record that was read back from the log, unless the snapshot already has it."""
         state = self._state
-        if event.number in state.pending or event.number > state.record_number:
+        is_unapplied = event.number in state.pending or event.number > state.record_number
+        if is_unapplied:
             self.catch_up(event.number)
             state.pending.pop(event.number, None)
             state.record_number = max(state.record_number, event.number)
             self.apply(event.kind, dict(event.fields))
 
     def catch_up(self, before: float = math.inf) -> None:
-        """Apply the records that weren't on disk yet when the snapshot was taken."""
+        """Apply the snapshot's pending records whose numbers are below `before`."""
         pending = self._state.pending
         for number in sorted(number for number in pending if number < before):
             record = pending.pop(number)

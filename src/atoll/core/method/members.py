@@ -1,18 +1,23 @@
-"""Who takes part: learners that join, lose their connection, come back, leave or are retired.
+"""Handles learners that join the run, lose their connection, come back, leave or are stopped.
 
-A live process keeps its name. If a second process asks for the same name, perhaps because two
-machines have the same host name, it is refused and told what to do. Once a process falls silent,
-its name goes to the newest process that asks for it, and the old process can't come back.
+A *life* lasts from when a learner's process joins until it leaves or is removed, and its number is
+the *incarnation*. A *member* is a learner with a life. The start and the end of each life are
+written to the run's log, so they survive a restart of the syncer.
 
-A learner that loses its connection keeps its place for a while. An example with `max_away_s = 120`:
+**Only one process can have a name.** If a second process asks for the name of a live one, perhaps
+because two machines have the same host name, it is refused and told what to do. Once a process
+falls silent, its name goes to the newest process that asks for it, and the old process can't come
+back.
+
+**A learner that loses its connection** remains a member for a while. With `max_away_s = 120`:
 
     b's link goes down           b is away: nobody waits for it, but it keeps its work and its data
     b is back after a minute     it continues as if nothing had happened
     b is away for two minutes    its life is over: its work is dropped, and others get its data
     b is back after an hour      it learns that its life is over, and asks for a new one
 
-A learner that left on purpose keeps its data until its remaining work is merged or dropped, but for
-`max_away_s` at most. `workload/absences.py` explains which sites are expected back.
+**A learner that leaves on purpose** keeps its data until its remaining work is merged or dropped,
+but for at most `max_away_s`. `workload/absences.py` decides which sites are expected back.
 """
 
 from __future__ import annotations
@@ -48,17 +53,23 @@ from atoll.core.reasons import (
 from atoll.core.states import AWAY, FINISHING, GAVE_UP, INITIAL, LEFT, RETIRED, TRAINING, Stop
 from atoll.core.troubles import DISPUTED, sentence
 
-BEATS_OF_LIFE = 3
-"""A process that is silent for this many beats is dead, even if its connection looks alive."""
+MAX_SILENT_BEATS = 3
+"""If another process wants a member's name, the member has this many beats (`beat_s`) to report.
+After that it counts as dead, even if its connection looks alive.
+"""
 ENDED_BY = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
+"""For each way in which a life can end, the words for log messages."""
 
 WAS_STOPPED = "it was stopped, and has said why"
+"""What the status says about a missing site that the syncer itself has stopped."""
 LONGEST_QUOTE = 120
-"""The status shortens a longer text, which would cut off its closing quotation mark."""
+"""A guest's text is truncated to this length. The status would truncate a longer one itself, and so
+cut off the closing quotation mark.
+"""
 
 
 class Members:
-    """Handles learners joining and leaving."""
+    """Begins and ends the learners' lives. `SyncerCore` and `Reports` pass their events here."""
 
     def __init__(self, rounds: Rounds, phases: Phases):
         self.settings = rounds.settings
@@ -72,7 +83,7 @@ class Members:
     # ------------------------------------------------------------ joining
 
     def invited(self, event: ev.Invited) -> None:
-        """Note whether a learner is a guest. Its name may have had another kind of invite."""
+        """Record whether a learner is a guest (untrusted). That can change with a new invite."""
         self.state.invited(event)
         member = self.state.roster.present(event.learner)
         if member is not None:
@@ -93,7 +104,8 @@ class Members:
         known = state.from_newer_copy.get(name)
         is_known = known is not None and known.process == said.process
         versions = total(max(0, fragment.version) for fragment in state.fragments)
-        if not is_known and said.epoch <= state.epoch and said.versions <= versions:
+        is_ahead = said.epoch > state.epoch or said.versions > versions
+        if not is_known and not is_ahead:
             return False
         remember(state.from_newer_copy, name, Rival(said.process, state.now_s, state.now_s))
         reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
@@ -105,25 +117,28 @@ class Members:
     def wants_to_join(self, said: msg.Standing) -> None:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
         name, state = said.learner, self.state
-        is_new = not said.incarnation and state.processes.get(name) != said.process
-        if said.resumes and is_new and name not in state.guests and said.layout == self.run.layout:
+        is_new_process = not said.incarnation and state.processes.get(name) != said.process
+        may_resume = name not in state.guests and said.layout == self.run.layout
+        if said.resumes and is_new_process and may_resume:
             self._phases.resume()
         reason = self._refusal(said)
         old = state.roster.present(name)
-        is_successor = reason is None or reason.code == FINISHING
-        if is_successor and old and old.state == AWAY and old.process != said.process:
-            if state.phase == FINISHING:  # the run needn't wait for it any longer
-                self._lose(old, "a new process has started there")
+        is_acceptable = reason is None or reason.code == FINISHING
+        if is_acceptable and old and old.state == AWAY and old.process != said.process:
+            # The site was restarted, so its old process won't come back. Don't keep waiting for
+            # that process's last work.
+            if state.phase == FINISHING:
+                self._end_absent_life(old, "a new process has started there")
                 return
             if old.has_stopped:
-                self._lose(old, "a new process has started there")
+                self._end_absent_life(old, "a new process has started there")
         if reason is not None:
             self._reject(said, reason)
             return
         member = state.roster.present(name)
         if member and member.process == said.process and said.incarnation < member.incarnation:
             # It is already a member, but hasn't heard so yet.
-            self._let_in(member)
+            self._confirm_join(member)
             return
         if said.incarnation:
             # Only a process without a life may ask for one. Otherwise a duplicate of a learner's
@@ -139,15 +154,15 @@ class Members:
         self._admit(said)
 
     def _admit(self, said: msg.Standing) -> None:
-        """Write a new life to disk, if the site's job fits the run."""
+        """Write the record of a new life, if the site's job fits the run. `begin_life` follows."""
         state, name = self.state, said.learner
         match self._workload.admit(said):
             case Rejection(reason=reason, stops_all=True):
                 self._tell_refused(name, said.process, said.incarnation, reason)
-                self._stop_run(reason)
+                self._stop_all_sites(reason)
             case Rejection(reason=reason):
                 self._reject(said, reason)
-            case dict() as about_job:
+            case dict() as job_fields:
                 state.incarnation += 1
                 state.asking[name] = said.process
                 fields = {
@@ -158,60 +173,61 @@ class Members:
                 if name in state.guests:
                     fields["guest"] = "yes"
                 reason = Reason("hello", f"{name} joins")
-                self.out.record("incarnation", fields | about_job, reason, wait=True)
+                self.out.record("incarnation", fields | job_fields, reason, wait=True)
 
     def check_batches(self, member: Member) -> None:
-        """Stop sites that train on the same batches."""
+        """Stop one site, or all of them, if sites turn out to train on the same batches."""
         rejection = self._workload.check_batches(member)
         if rejection is None:
             return
         if rejection.stops_all:
-            self._stop_run(rejection.reason)
+            self._stop_all_sites(rejection.reason)
         else:
             self._stop(self.state.roster.members[rejection.site], rejection.reason)
 
     def check_stall(self, member: Member) -> None:
-        """Stop a trusted site whose work doesn't count. If nobody's does, suspend the run."""
+        """Stop a trusted site that has stalled. If all have stalled, suspend the run."""
         state, settings, run, workload = self.state, self.settings, self.run, self._workload
-        is_going = state.phase in (INITIAL, TRAINING) and state.roster.present(member.name)
-        reason = stalls.why_stalled(state, settings, run, workload, member) if is_going else None
+        is_running = state.phase in (INITIAL, TRAINING) and state.roster.present(member.name)
+        reason = stalls.why_stalled(state, settings, run, workload, member) if is_running else None
         if reason is None:
             return
-        if stalls.is_hopeless(state, settings, run, workload):
+        if stalls.have_all_stalled(state, settings, run, workload):
             why = f"{stalls.NOTHING_COUNTS}: {reason}"
             self._phases.stop(Stop("stalled", why))
-            self._send_home(Reason(SUSPENDED, why), state.trusted())
+            self._tell_to_exit(Reason(SUSPENDED, why), state.trusted())
             return
         self._stop(member, reason)
         if reason.code == STALLED:
             self.gave_up(ev.GaveUp(member.name))
 
     def suspended(self) -> None:
-        """Send everybody home."""
-        self._send_home(self._suspension(), self.state.roster.everybody())
+        """Tell all members to exit, because the run is suspended."""
+        self._tell_to_exit(self._suspension_reason(), self.state.roster.everybody())
 
-    def _suspension(self) -> Reason:
+    def _suspension_reason(self) -> Reason:
         """Why a site has to exit while the run is suspended."""
         return Reason.of(SUSPENDED, problems.SiteSuspended(self.state.why))
 
-    def _send_home(self, reason: Reason, members: list[Member]) -> None:
-        """The work that these sites have sent is still merged."""
+    def _tell_to_exit(self, reason: Reason, members: list[Member]) -> None:
+        """End these members' lives. The work that they have already sent is still merged."""
         for member in members:
             self._stop(member, reason, LEFT)
-            self._life_ends_later(member, self.state.now_s)
+            self._schedule_life_end(member, self.state.now_s)
         self.release_settled()
 
-    def _stop_run(self, reason: Reason) -> None:
+    def _stop_all_sites(self, reason: Reason) -> None:
+        """Stop all trusted sites. The reason is kept for the status and for latecomers."""
         self.state.stopped_why, self.state.stopped_problem = reason.sentence, reason.encoded_problem
         for member in self.state.trusted():
             self._stop(member, reason)
 
     def _stop(self, member: Member, reason: Reason, code: str = LOST) -> None:
-        """End a life, and don't let its process join again."""
+        """End a member's life, tell its process why, and don't let that process join again."""
         self.state.bar(member, reason)
         self._tell_refused(member.name, member.process, member.incarnation, reason)
         member.said = replace(member.said, is_done=False)
-        self._depart(member, code, reason.sentence, self.state.now_s, missing=WAS_STOPPED)
+        self._depart(member, code, reason.sentence, self.state.now_s, missing_why=WAS_STOPPED)
 
     def _refusal(self, said: msg.Standing) -> Reason | None:
         """Why a process can't take part; None if it can."""
@@ -228,24 +244,26 @@ class Members:
             )
         if reason := state.why_stopped(name, said.process):
             return reason
-        if state.stopped_why and self._workload.is_listed(name):  # it was still loading then
+        if state.stopped_why and self._workload.is_listed(name):
+            # This site was started with the others, but was still loading when they were stopped.
             return Reason("stopped", state.stopped_why, state.stopped_problem)
         is_member = present is not None and present.process == said.process
         has_old_life = present is not None and 0 < said.incarnation < present.incarnation
         if state.was_replaced(name, said.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
         if state.phase == SUSPENDED:
-            return self._suspension()
+            return self._suspension_reason()
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
         return self._workload.why_no_length(said)
 
     def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
-        """Whether the member keeps its name when another process asks for it.
+        """Whether the member keeps its name when another process asks for it. If so, refuse that
+        one.
 
-        The refusal is final once the member has reported a full beat after the request. Until then
-        the member may be dead, with its last messages still on their way.
+        The refusal is only final once the member has reported a full beat after the request. Until
+        then the member may be dead, with its last messages still on their way.
         """
         state, beat_s = self.state, self.settings.beat_s
         if member.state == AWAY:
@@ -255,7 +273,7 @@ class Members:
             rival = Rival(said.process, asked_s=state.now_s)
             state.rivals[member.name] = rival
         is_alive = member.heard_s >= rival.asked_s + beat_s
-        if not is_alive and state.now_s > rival.asked_s + BEATS_OF_LIFE * beat_s:
+        if not is_alive and state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s:
             return False
         if is_alive:
             rival.refused_s = state.now_s
@@ -265,6 +283,7 @@ class Members:
         return True
 
     def _reject(self, said: msg.Standing, reason: Reason) -> None:
+        """Refuse a request to join, and tell the process whether it is worth asking again."""
         final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
         self._tell_refused(said.learner, said.process, said.incarnation, reason, final)
         self.out.refuse(said.learner, reason.code, reason.sentence)
@@ -272,12 +291,12 @@ class Members:
     def _tell_refused(
         self, name: str, process: str, life: int, reason: Reason, final: bool = True
     ) -> None:
-        """Tell a process that it doesn't take part."""
+        """Send a refusal to a process. If it is `final`, the process should stop asking."""
         news = refusal_for(self.state, name, process, life, reason, final)
         self.out.add(fx.Send(news, reason))
 
     def begin_life(self, record: Record) -> None:
-        """Begin a new life, now that it is on disk."""
+        """Make a learner a member, now that the record of its new life is on disk."""
         state, fields = self.state, record.fields
         name, process = fields["learner"], fields["process"]
         incarnation = int(fields["incarnation"])
@@ -287,32 +306,32 @@ class Members:
         length_before = self._workload.length()
         self.out.apply(record.kind, fields)
         member = state.roster.current(name, incarnation)
-        if member is None:  # another process was faster
+        if member is None:  # a newer life has already begun under this name
             reason = Reason(REPLACED, f"a newer process has joined as {name}")
             self._tell_refused(name, process, 0, reason)
             return
         self.out.note("joined", f"{name} joined")
-        self._let_in(member)
+        self._confirm_join(member)
         if state.phase == ENDED and self._workload.length() > length_before:
             self._phases.reopen(f"{name}'s config has become longer")
         for warned, warning in self._workload.on_join(member, self.out).items():
             state.roster.members[warned].warning = warning
-        if state.phase == SUSPENDED:  # since it asked to join
+        if state.phase == SUSPENDED:  # the run was suspended while the record was being written
             self.suspended()
 
     def _replace(self, old: Member, process: str) -> None:
-        """End a life, because another process has joined under its name."""
+        """End the old member's life, because `process` has joined under its name."""
         if old.state == LEFT and old.name not in self.state.guests:
             # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
             # which could close every round early by leaving and rejoining.
             self._rounds.merge_work_of([old.name])
             self._workload.finish_data(old, with_ordered=True, out=self.out)
         self.state.rivals.pop(old.name, None)
-        reason = self._end(old, REPLACED, f"process {process} joined under its name")
+        reason = self._wind_up_life(old, REPLACED, f"process {process} joined under its name")
         self._tell_refused(old.name, old.process, old.incarnation, reason)
         self.out.add(fx.Close(old.name, old.process, reason))
 
-    def _let_in(self, member: Member) -> None:
+    def _confirm_join(self, member: Member) -> None:
         """Tell a process that it has joined. It may have been told before."""
         member.heard_s = self.state.now_s
         self.out.notify([member.name])
@@ -332,88 +351,97 @@ class Members:
         if member.was_away:
             self.out.note("back", f"{member.name} is back")
         if not self.state.roster.is_anybody_here:
-            # Everybody was away. That time doesn't count against anyone.
+            # All members were away, so the fault may have been the syncer's. Extend their
+            # deadlines by the length of that outage.
             self._workload.on_reconnect()
             members = self.state.roster.members.values()
-            silent_s = self.state.now_s - max(other.since_s for other in members)
+            outage_s = self.state.now_s - max(other.since_s for other in members)
             for other in members:
                 if other.state == AWAY:
-                    self._life_ends_later(other, other.since_s + silent_s)
+                    self._schedule_life_end(other, other.since_s + outage_s)
         self.state.roster.connect(member, self.state.now_s, self.settings)
         return True
 
     def went_away(self, member: Member, why: str) -> None:
-        """A learner is disconnected or silent. It keeps its place for `max_away_s`."""
+        """Handle a learner that is disconnected or silent. It remains a member for `max_away_s`."""
         member.was_away = True
-        self._life_ends_later(member, self.state.now_s)
+        self._schedule_life_end(member, self.state.now_s)
         text = f"away ({why}); holding its place for {self.run.max_away_s:g} s"
         self.out.note("away", f"{member.name} is {text}")
         self._rounds.presence_changed(member)
 
-    def _life_ends_later(self, member: Member, since_s: float) -> None:
+    def _schedule_life_end(self, member: Member, since_s: float) -> None:
+        """Have `end_lives` check this member `max_away_s` after `since_s`."""
         member.since_s = since_s
         end_s = member.since_s + self.run.max_away_s
         heapq.heappush(self.state.life_ends, (end_s, member.incarnation, member.name))
 
     def disconnected(self, event: ev.Disconnected) -> None:
-        """A learner lost its connection. If it has left, that doesn't matter."""
+        """Mark a learner as away because its connection closed, unless it has already left."""
         member = self.state.roster.present(event.learner)
         if member is None or member.process != event.process:
             return
-        was = member.state
+        was_away = member.state == AWAY
         self.state.roster.disconnect(member)
-        if was != AWAY:
+        if not was_away:
             self.went_away(member, event.why)
             self._rounds.close_and_call()
 
     # ------------------------------------------------------------ the end of a life
 
     def leave(self, member: Member) -> None:
-        """A learner leaves on purpose. Its remaining work may still be merged."""
+        """Handle a learner that leaves on purpose. Its remaining work may still be merged."""
         why = member.said.leaving
-        if member.name in self.state.guests:  # or it could pass for Atoll's own advice
+        if member.name in self.state.guests:  # quote it, or it could pose as Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
-        self._depart(member, LEFT, why, self.state.now_s, missing=why)
+        self._depart(member, LEFT, why, self.state.now_s, missing_why=why)
         if member.said.is_done:
             sent = min(unmerged.sent_step(member, fragment) for fragment in self.state.fragments)
             self._workload.on_loop_end(member, max(0, member.step - sent), self.out)
-        self._life_ends_later(member, self.state.now_s)
+        self._schedule_life_end(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
         if not self.state.has_trusted(staying):  # there won't be another round
             self._rounds.merge_work_of(self.state.roster.names(LEFT))
         self.release_settled()
 
     def finished(self, event: ev.Finished) -> None:
-        """A site's loop has ended by itself, and not by an error."""
+        """Handle the news that a site's training loop has ended by itself, without an error."""
         name, member = event.learner, self.state.roster.present(event.learner)
         if member is not None and member.state != AWAY:  # its goodbye may be on its way
             self.out.refuse(name, "still_here", f"{name} hasn't left the run yet")
             return
         if member is not None and self.state.phase != ENDED:  # its goodbye was lost
-            self._lose(member, "its loop has ended")
+            self._end_absent_life(member, "its loop has ended")
         self._workload.on_command(event, member is not None, self.out)
 
     def listed(self, event: ev.Listed) -> None:
-        """`atoll up` is starting these sites."""
+        """Record which sites `atoll up` is starting, and resume the run if it is suspended."""
         self._workload.on_command(event, was_member=False, out=self.out)
         self._phases.resume(may_have_ended=event.continues)
 
-    def _lose(self, member: Member, why: str) -> None:
-        """End the life of a learner that is away. If it was sending its last work, as on a spot
-        machine that is being reclaimed, what has arrived is still merged.
+    def _end_absent_life(self, member: Member, why: str) -> None:
+        """End the life of a learner that is away.
+
+        If the learner had stopped training and was sending its last work, as on a spot machine that
+        is being reclaimed, the work that has arrived is still merged.
         """
         code = LEFT if member.has_stopped else LOST
         member.said = replace(member.said, is_done=False)
-        self._depart(member, code, why, member.since_s, missing=LOST_LINK)
+        self._depart(member, code, why, member.since_s, missing_why=LOST_LINK)
         if code == LEFT:
-            self._life_ends_later(member, self.state.now_s)
+            self._schedule_life_end(member, self.state.now_s)
             self.release_settled()
 
-    def _depart(self, member: Member, code: str, why: str, since_s: float, missing: str) -> None:
-        """End a life without starting a new one. If the site is expected back, the status shows
-        `missing` as the reason.
+    def _depart(
+        self, member: Member, code: str, why: str, since_s: float, missing_why: str
+    ) -> None:
+        """End a life without starting a new one, and write that to the log.
+
+        `code` is `LEFT` if the learner's uploaded work should still be merged, and `LOST` if not.
+        `why` goes into the log. If the site is expected back, the status shows that it has been
+        missing since `since_s`, with `missing_why` as the reason.
         """
-        reason = self._end(member, code, why)
+        reason = self._wind_up_life(member, code, why)
         if code == LOST:
             self.out.add(fx.Close(member.name, member.process, reason))
         fields = {
@@ -423,7 +451,7 @@ class Members:
             "tokens": str(member.tokens),
             "step": str(member.step),
         }
-        fields |= self._workload.on_departure(member, code == LEFT, missing, since_s, self.out)
+        fields |= self._workload.on_departure(member, code == LEFT, missing_why, since_s, self.out)
         self.out.record("departed", fields, reason, wait=False)
         if code == LEFT:
             self._rounds.count_unmerged(member)
@@ -431,38 +459,41 @@ class Members:
         self._rounds.close_and_call()
 
     def retire(self, event: ev.RetireAsked) -> None:
-        """Stop expecting a site that is away or missing."""
+        """Stop expecting a site that is away or missing, because the operator has removed it."""
         name, member = event.learner, self.state.roster.present(event.learner)
         if member is not None and member.state != AWAY:
             text = f"{name} is still connected: stop it first, or throw it out with --revoke"
             self.out.refuse(name, "still_here", text)
             return
         if member is not None:
-            self._depart(member, LOST, RETIRED, member.since_s, missing=RETIRED)
+            self._depart(member, LOST, RETIRED, member.since_s, missing_why=RETIRED)
         self._workload.on_command(event, member is not None, self.out)
 
     def gave_up(self, event: ev.GaveUp) -> None:
-        """A site stays missing, but isn't expected back."""
+        """Handle a site that has failed for good. It still counts as missing, but isn't awaited."""
         state, member = self.state, self.state.roster.present(event.learner)
         if state.phase in (ENDED, SUSPENDED):
             return
         if member is not None:
-            self._depart(member, LOST, GAVE_UP, state.now_s, missing=GAVE_UP)
+            self._depart(member, LOST, GAVE_UP, state.now_s, missing_why=GAVE_UP)
         self._workload.on_command(event, member is not None, self.out)
 
-    def _end(self, member: Member, code: str, why: str) -> Reason:
-        """End a life. Its work is dropped, unless the learner left on purpose."""
+    def _wind_up_life(self, member: Member, code: str, why: str) -> Reason:
+        """Log that a life ends, and drop its waiting work unless it `LEFT`. Returns the reason.
+
+        The caller changes the roster, by applying a record.
+        """
         name, incarnation = member.name, member.incarnation
         reason = Reason(code, f"{name} {ENDED_BY[code]}: {why}")
         if code != LEFT:
             self._rounds.drop_pseudo_gradients_of(name, code, f"the site {ENDED_BY[code]}: {why}")
         if incarnation == self.state.initialiser_life:
-            self._phases.no_initialiser()
+            self._phases.release_initialiser()
         self.out.add(fx.Note(reason))
         return reason
 
     def release_settled(self) -> None:
-        """End the leases that are done. Forget learners that have left, and have no work here."""
+        """Record which data is now merged, and forget departed learners with no waiting work."""
         state = self.state
         for member in state.roster.members.values():
             self._workload.finish_data(member, with_ordered=False, out=self.out)
@@ -490,12 +521,12 @@ class Members:
                 # Its remaining work is still waiting for a merge, but others may have its data now.
                 self._workload.free_data(member)
             elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
-                self._lose(member, f"it was away for {max_away_s:g} s")
+                self._end_absent_life(member, f"it was away for {max_away_s:g} s")
             elif member.state == AWAY:
                 heapq.heappush(state.life_ends, (state.now_s + max_away_s, incarnation, name))
 
     def restarted(self) -> None:
-        """The syncer restarted: everybody is away, and gets the full `max_away_s`."""
+        """After a syncer restart, mark all members as away, each with the full `max_away_s`."""
         self.state.life_ends.clear()
         self.state.asking.clear()
         for member in self.state.roster.members.values():
@@ -503,5 +534,5 @@ class Members:
             if member.state != LEFT:
                 self.state.roster.disconnect(member)
             member.was_away = True
-            self._life_ends_later(member, self.state.now_s)
+            self._schedule_life_end(member, self.state.now_s)
         self._workload.on_restart()

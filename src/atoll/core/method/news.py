@@ -1,9 +1,11 @@
-"""What the syncer tells a learner: everything that changed since the last news it heard.
+"""Builds the syncer's message to a learner: everything that changed since the last one it received.
 
-The syncer doesn't keep lists of lost messages. It numbers its `News` messages, and stamps each
-change with the number of the first message that includes it (`changed`). A learner reports the last
-number that it heard, and gets every change with a higher stamp. An example with two fragments and
-learner b, which has heard message 7:
+That message is called `News`. It announces new versions of the model's fragments, and *calls*,
+which are requests to upload a fragment's pseudo-gradient. Messages may be lost, but the syncer
+keeps no copies to resend. Instead it numbers its messages, and stamps each changed fragment with
+the number of the first message that includes the change (`Fragment.changed`). A learner reports the
+last number that it heard, and gets every fragment with a higher stamp. An example with two
+fragments and learner b, which has heard message 7:
 
     what happens                        message   contains
     version 4 of fragment 0 is out            8   version 4 of fragment 0
@@ -12,22 +14,18 @@ learner b, which has heard message 7:
     version 6 of fragment 1 is out           10   version 6 of fragment 1
 
 Message 9 repeats version 4, because b hadn't reported in between. So b misses nothing if message 8
-is lost. If message 9 is lost too, b reports "heard 7" for longer than `beat_s`, and the syncer
-resends it. A restarted syncer has a new epoch, in which nobody has heard anything yet, so everybody
-gets everything. `news_for` builds the message, as a pure function of the state.
+is lost. If message 9 is lost too, b keeps reporting "heard 7", and after `beat_s` the syncer sends
+a new message. After a syncer restart, every learner counts as having heard nothing.
 
 **A change without a stamp would never be sent**, so fragments are stamped in only one place
-(`Rounds.mark_changed`). Simulations and tests compare what a learner knows with what it should know
-(`check_heard`).
+(`Rounds.mark_changed`).
 
-Every message repeats a few small items: the run's progress, the learner's leases, and the fates of
-the pseudo-gradients in its latest report.
+Every message repeats a few small items: the run's progress, the data assigned to the learner, and
+*fates*, which are the syncer's verdicts on uploads that it won't merge or wants resent. A learner
+only hears about its own pseudo-gradients, so traffic grows linearly with the number of learners.
 
-Each learner only hears about its own merged pseudo-gradients. So traffic grows with the number of
-learners, not with its square.
-
-**A call isn't withdrawn** when its round closes. The learner may be copying at that moment, and the
-pseudo-gradient can wait for the next round.
+**A call isn't withdrawn** when its round closes. The learner may already be preparing the
+pseudo-gradient, which can still be merged in the next round.
 """
 
 from __future__ import annotations
@@ -43,8 +41,8 @@ from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 
 LONGEST_SENTENCE = 1000
-"""Sentences are truncated to this length. A learner might refuse a message with a longer one, and
-since fates are repeated, it would then refuse every later message too.
+"""The explanation in a fate is truncated to this length. A learner might refuse a message with a
+longer text, and since fates are repeated, it would then refuse every later message too.
 """
 
 
@@ -55,12 +53,14 @@ def news_for(
     heard = member.heard(state.epoch)
     fates = fates_of(state, settings, member)
     # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
-    again = {fate.fragment for fate in fates}
-    again |= {fragment.number for fragment in state.fragments if ending.is_called(fragment, member)}
+    to_repeat = {fate.fragment for fate in fates}
+    to_repeat |= {
+        fragment.number for fragment in state.fragments if ending.is_called(fragment, member)
+    }
     fragments = [
         _fragment_news(state, fragment, member, settings)
         for fragment in state.fragments
-        if fragment.version >= 0 and (fragment.changed > heard or fragment.number in again)
+        if fragment.version >= 0 and (fragment.changed > heard or fragment.number in to_repeat)
     ]
     warning = member.warning or link_warnings(state.interval).get(member.name, "")
     return msg.News(
@@ -85,7 +85,7 @@ def news_for(
 def refusal_for(
     state: MethodState, name: str, process: str, life: int, reason: Reason, final: bool
 ) -> msg.News:
-    """The news for a process that doesn't take part."""
+    """The message that tells a process why it can't take part. If `final`, it should give up."""
     return msg.News(
         epoch=state.epoch,
         number=state.number,
@@ -103,13 +103,14 @@ def refusal_for(
 def _fragment_news(
     state: MethodState, fragment: Fragment, member: Member, settings: ProtocolSettings
 ) -> msg.FragmentNews:
+    """A fragment's newest version, the learner's last merged work in it, and any open call."""
     merged_number, merged_in = 0, -1
     call, tau = 0, 1
     last_merged, round = fragment.marks.get(member.name), fragment.round
     if last_merged is not None and last_merged.incarnation == member.incarnation:
         merged_number, merged_in = last_merged.number, last_merged.version
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
-        call, tau = round.number, min(round.tau, settings.H)  # learners refuse a longer one
+        call, tau = round.number, min(round.tau, settings.H)  # learners refuse a tau above H
     elif ending.is_called(fragment, member):
         call, tau = fragment.round_number, settings.H
     return msg.FragmentNews(
@@ -120,10 +121,10 @@ def _fragment_news(
 def fates_of(
     state: MethodState, settings: ProtocolSettings, member: Member
 ) -> tuple[msg.Fate, ...]:
-    """The fates of the pseudo-gradients in the learner's report that won't be merged, or must be
-    resent.
+    """The verdicts on the pseudo-gradients that the learner is uploading or has uploaded.
 
-    Merged pseudo-gradients aren't included: they are reported with the version that contains them.
+    Only those that won't be merged, or must be uploaded again, get a fate. A merged pseudo-gradient
+    is reported together with the version that contains it.
     """
     fates, sending = [], member.said.sending
     for index, pseudo_gradient in enumerate((*sending, *member.said.sent)):
@@ -133,8 +134,8 @@ def fates_of(
         why = refusal(pseudo_gradient, fragment, member, settings)
         is_sent = index >= len(sending)
         if why is None and not is_sent:
-            continue  # it is on its way
-        if why is None:
+            continue  # the upload is still in progress
+        if why is None:  # the upload was lost, for example in a syncer restart
             why = Reason(msg.WANTED, "its bytes are not here")
         elif why.code == "dropped":
             why = member.dropped_why[pseudo_gradient.fragment]

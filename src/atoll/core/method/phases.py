@@ -1,26 +1,28 @@
-"""The phases of a run, from version 0 to its end.
+"""Moves a run through its phases, and obtains the initial weights (*version 0*) from a learner.
 
-    initialising   nothing is merged until version 0 of every fragment is on disk
+    initialising   nothing is merged until version 0 of every fragment of the model is on disk
     training       until the data is trained, or something else ends it (`workload/verdict.py`)
     finishing      the sites stop, and send their remaining work (`ending.py`)
     ended          the run is complete or incomplete
-    suspended      the sites are sent home. The run goes on when the user starts them again
+    suspended      the sites are told to exit. The run continues when the user starts them again
 
-`NEXT_PHASES` says which may follow which. A run that is stopped before version 0 has no work to
-finish. A run that is ending goes back to training if work was lost at its very end, and one that
-has ended does so if it has become longer.
+`NEXT_PHASES` lists the allowed transitions. A run that is stopped before version 0 skips
+"finishing", because it has no work to collect. A finishing run goes back to training if work was
+lost at its very end. An ended run does so if its length is raised.
 
-**A phase begins when its record is on disk.** Until then it is `proposed`. Learners hear of it
-afterwards, so a restart can't take the run back to a phase before the one they know.
+**A phase begins when its record is on disk.** Until then it is only `proposed`. Learners hear of it
+afterwards, so a restart can't take the run back to an earlier phase than the one they know. The
+exception is `reopen`.
 
-**Version 0** comes from the operator, or else from the first trusted learner. If that
+**Version 0** comes from the operator, or else from a trusted learner, the *initialiser*. If that
 learner dies, or sends nothing for `RunSettings.fragment_s`, the syncer asks the next one. Say that
 a sends 5 of 8 fragments, and its machine dies. Two minutes later the syncer asks b. The 5 fragments
 stay, and b sends the other 3.
 
-Trusted learners with the very same weights are *helpers*. Each begins with another fragment, and
-skips those that are saved. So a site beside the syncer sends nearly all of them, whoever came
-first, and sites with like links share the work. They all train meanwhile (`learner/start.py`).
+Trusted learners with exactly the initialiser's weights are *helpers*, and upload version 0 too.
+Each begins with a different fragment, and skips the fragments that are already saved. So the site
+with the fastest link sends most of them. All of them already train meanwhile
+(`core/learner/start.py`).
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.core.states import AWAY, FINISHING, INITIAL, LIVE, TRAINING, Stop
 
 RETURN_S = 10.0
-"""How long a restarted syncer waits for all learners before it asks one for version 0."""
+"""How long a restarted syncer waits for all learners to reconnect before it picks an
+initialiser.
+"""
 
 NEXT_PHASES = {
     INITIAL: (TRAINING, SUSPENDED, ENDED),
@@ -43,7 +47,7 @@ NEXT_PHASES = {
 
 
 class Phases:
-    """Moves the run from phase to phase."""
+    """Decides when the run enters its next phase, and which learners send version 0."""
 
     def __init__(self, rounds: Rounds):
         self.run = rounds.run
@@ -53,50 +57,59 @@ class Phases:
         self._rounds = rounds
 
     def advance(self) -> None:
-        """After every event: start the next phase, or ask for version 0, if it is time."""
-        state, fragments = self.state, self.state.fragments
+        """Start the next phase, or ask for version 0, if it is time. Called after every event."""
+        state = self.state
         self._workload.update_progress(self.out)
-        self._go_on_if_resumed()
+        self._reopen_if_resumed()
         if state.proposed or state.phase == ENDED:
             return
         if state.phase in (INITIAL, TRAINING) and state.stop is None:
-            stop = self._workload.why_stop()
-            # A short run may be trained before its version 0 is saved.
-            is_early = state.phase == INITIAL and stop is not None and stop.cause == "trained"
-            state.stop = None if is_early else stop
-        if state.phase == FINISHING:
+            state.stop = self._why_stop()
+        if state.phase == INITIAL:
+            self._advance_initialising()
+        elif state.phase == TRAINING and state.stop is not None:
+            self._propose(FINISHING, state.stop.why, cause=state.stop.cause)
+        elif state.phase == FINISHING:
             self._rounds.collect_last_work()
-        stop = state.stop
-        if state.phase == TRAINING and stop is not None:
-            self._propose(FINISHING, stop.why, cause=stop.cause)
-        elif (
-            (state.phase == FINISHING and all(fragment.final for fragment in fragments))
-            or (state.phase == SUSPENDED and stop is not None and stop.cause == "stopped")
-            or (state.phase == INITIAL and stop is not None)
-        ):
+            if all(fragment.final for fragment in state.fragments):
+                self._end()
+        elif state.phase == SUSPENDED and state.stop is not None and state.stop.cause == "stopped":
             self._end()
-        elif state.phase == INITIAL and self._has_version_0:
+
+    def _why_stop(self) -> Stop | None:
+        """Why the run should start ending now; None if it should continue."""
+        stop = self._workload.why_stop()
+        # A short run may finish training before version 0 is saved. Its work can only be merged
+        # after that, so it must not end yet.
+        is_too_early = self.state.phase == INITIAL and stop is not None and stop.cause == "trained"
+        return None if is_too_early else stop
+
+    def _advance_initialising(self) -> None:
+        """Start training once version 0 is saved. Until then, make sure that somebody sends it."""
+        if self.state.stop is not None:
+            self._end()
+        elif self._has_version_0:
             self._propose(TRAINING, "the initial weights are saved")
-        elif state.phase == INITIAL:
-            if state.initialise_at_s == NEVER:
-                self._name_initialiser()
-            self._name_helpers()
+        else:
+            if self.state.initialise_at_s == NEVER:
+                self._choose_initialiser()
+            self._choose_helpers()
 
     @property
     def _has_version_0(self) -> bool:
         return all(fragment.version >= 0 for fragment in self.state.fragments)
 
     def _end(self) -> None:
-        """Nothing is left to merge, so the count decides."""
+        """After the last merge: end or suspend the run, or train again if work was lost."""
         state = self.state
         assert state.stop is not None, "a run only ends for a reason"
-        found = self._workload.judge(state.stop, may_retry=state.spent > state.retried_at)
-        if found is None:
+        ending = self._workload.judge(state.stop, may_retry=state.spent > state.retried_at)
+        if ending is None:
             state.retried_at = state.spent
             self.reopen("work was lost at the end of the run, so the sites make up for it")
             return
-        phase = SUSPENDED if found.outcome == "suspended" else ENDED
-        self._propose(phase, found.why, cause=state.stop.cause, outcome=found.outcome)
+        phase = SUSPENDED if ending.outcome == "suspended" else ENDED
+        self._propose(phase, ending.why, cause=state.stop.cause, outcome=ending.outcome)
 
     def _propose(self, phase: str, why: str, wait: bool = True, **facts: str) -> None:
         """Write the next phase to disk. With `wait`, the phase begins only once it is written."""
@@ -121,23 +134,29 @@ class Phases:
 
     def stop(self, stop: Stop) -> None:
         """End the run early. If training has begun, the sites first send their remaining work.
-        The user's wish replaces any other reason, or the run might go on afterwards.
+
+        A stop by the user (cause "stopped") replaces any earlier reason, because a run that ends
+        for another reason might be continued afterwards.
         """
         if self.state.phase != ENDED and (self.state.stop is None or stop.cause == "stopped"):
             self.state.stop, self.state.is_resumed = stop, False
 
     def resume(self, may_have_ended: bool = False) -> None:
-        """The user has started sites. Continue a run that is suspended, or perhaps incomplete."""
+        """Continue a suspended run, because the user has started its sites again.
+
+        With `may_have_ended`, also continue a run that has ended as incomplete.
+        """
         state = self.state
         if state.phase == ENDED:
             if may_have_ended and state.outcome == "incomplete":
                 self.reopen("its sites were started again")
         elif state.stop is not None and state.stop.cause != "stopped":
+            # A run that is finishing because its data is trained should just finish.
             state.is_resumed = state.stop.cause != "trained" or state.phase == SUSPENDED
-            self._go_on_if_resumed()
+            self._reopen_if_resumed()
 
-    def _go_on_if_resumed(self) -> None:
-        """A phase that is being written to disk has to begin first."""
+    def _reopen_if_resumed(self) -> None:
+        """Go back to training after `resume`, once no other phase is being written to disk."""
         state = self.state
         if state.is_resumed and not state.proposed and state.phase in (FINISHING, SUSPENDED):
             state.retried_at = -1
@@ -154,15 +173,18 @@ class Phases:
         self.out.notify(self.state.roster.members)
 
     def restarted(self) -> None:
-        """The syncer restarted: forget what the previous process had started."""
+        """Reset the phase's timers after a syncer restart, and reopen a run whose budget was
+        raised.
+        """
         state = self.state
         state.proposed = ""
-        self.no_initialiser()
+        self.release_initialiser()
         state.initialiser, state.restarted_s = "", state.now_s
-        if state.phase in (FINISHING, ENDED) and state.stop is None:  # Atoll 0.6 only logged why
+        if state.phase in (FINISHING, ENDED) and state.stop is None:
+            # The logs of Atoll 0.6 have neither the cause nor the outcome, so reconstruct them.
             state.stop = Stop("stopped", state.why)
-            if state.phase == ENDED and (found := self._workload.judge(state.stop, False)):
-                state.outcome = found.outcome
+            if state.phase == ENDED and (ending := self._workload.judge(state.stop, False)):
+                state.outcome = ending.outcome
         is_longer = self.run.budget > 0 and self._workload.length() > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"
@@ -171,10 +193,10 @@ class Phases:
 
     # ------------------------------------------------------------ version 0
 
-    def _name_initialiser(self) -> None:
+    def _choose_initialiser(self) -> None:
         """Ask the next trusted learner for version 0, round robin by name."""
         state = self.state
-        names = self._candidates()
+        names = self._initialiser_candidates()
         if not names:
             return
         later = [name for name in names if name > state.initialiser]
@@ -184,22 +206,27 @@ class Phases:
         self.out.note("initialiser", f"asking {state.initialiser} for the initial weights")
         self.out.notify([state.initialiser])
 
-    def _candidates(self) -> list[str]:
-        """The learners that are best to ask, sorted by name."""
+    def _initialiser_candidates(self) -> list[str]:
+        """The names of the learners that are best suited to send version 0, sorted."""
         state = self.state
         trusted = [member for member in state.roster.everybody() if member.name not in state.guests]
         here = [member for member in trusted if member.state != AWAY]
         if state.now_s < state.restarted_s + RETURN_S and len(here) < len(trusted):
             return []  # the first to come back may have other weights than the saved fragments
-        # With other weights than theirs, all who have begun to train would lose their work.
-        alike = [member for member in here if member.step or member.incarnation in state.helpers]
-        alike = [member for member in alike if member.name != state.initialiser]  # it has failed
+        # Prefer learners that train from the weights chosen so far. With any other version 0, they
+        # would lose their work. Skip the previous initialiser, which has failed.
+        preferred = [
+            member
+            for member in here
+            if (member.step or member.incarnation in state.helpers)
+            and member.name != state.initialiser
+        ]
         live = [member for member in here if member.state == LIVE]
-        best = alike or live or here
+        best = preferred or live or here
         return sorted(member.name for member in best)
 
-    def _name_helpers(self) -> None:
-        """Announce the digest of the initialiser's weights, and ask the learners that have them."""
+    def _choose_helpers(self) -> None:
+        """Announce the digest of the initialiser's weights, and ask matching learners to help."""
         state = self.state
         initialiser = state.roster.current(state.initialiser, state.initialiser_life)
         if initialiser is None or not initialiser.said.initial_digest:
@@ -208,20 +235,20 @@ class Phases:
             state.initial_digest = initialiser.said.initial_digest
             self.out.notify(state.roster.members)
         others = [member for member in state.roster.everybody() if member is not initialiser]
-        alike = [
+        matching = [
             member
             for member in others
             if member.said.initial_digest == state.initial_digest
             and member.name not in state.guests
         ]
         # More helpers than fragments would only send the same ones.
-        helpers = [member.incarnation for member in alike[: len(state.fragments)]]
+        helpers = [member.incarnation for member in matching[: len(state.fragments)]]
         if helpers != state.helpers:
             state.helpers = helpers
             self.out.notify(member.name for member in others)
 
-    def no_initialiser(self) -> None:
-        """Stop asking a learner for version 0."""
+    def release_initialiser(self) -> None:
+        """Stop asking the current initialiser for version 0. `advance` then chooses another."""
         self.out.notify([self.state.initialiser])
         self.state.initialise_at_s = NEVER
         self.state.initialiser_life = 0
@@ -232,4 +259,4 @@ class Phases:
         if state.initialise_at_s <= state.now_s:
             name = state.initialiser
             self.out.note("initialiser_late", f"{name} didn't send the initial weights in time")
-            self.no_initialiser()
+            self.release_initialiser()

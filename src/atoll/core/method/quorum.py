@@ -1,27 +1,29 @@
-"""A round of one fragment: which learners it waits for, and when it closes.
+"""One round of one fragment: which learners it waits for, and when it closes.
 
-A round is open from the call of a fragment until its merge begins. If it closes early, slow
-learners are left out. If it closes late, the fast ones train for longer on an outdated version.
+A round begins when the syncer *calls* a fragment of the model, asking the live learners for their
+pseudo-gradients. When it closes, the pseudo-gradients that have arrived are merged. If it closes
+early, slow learners are left out. If it closes late, the fast ones train for longer on an outdated
+version.
 
-**It closes** as soon as one of these is true:
+**A round closes** as soon as one of these is true:
 
-1. All live learners that were called have sent their pseudo-gradients. Learners with no work in any
-   recent version aren't waited for. Otherwise a learner that never sends anything would delay every
-   round.
-2. `grace_s` has passed since the quorum was reached. The quorum is K learners that together have at
-   least half of the tokens expected from live learners. K is 1 by default, so without the token
-   requirement one fast learner would close every round alone.
-3. K learners are in, but with less than half of the tokens, and `longest_grace_s` has passed. Such
-   a round is *thin*.
-4. The deadline has passed, and every loop has had the steps that it needs to answer (`is_early`).
-   With the pseudo-gradients of K learners the round is merged. With fewer it is abandoned, and its
-   pseudo-gradients wait for the next one. Without a deadline, a learner that hangs could block the
-   fragment forever.
+1. K learners have answered, and no other is waited for. Learners with no work in any recent version
+   aren't waited for, or a learner that never sends anything would delay every round.
+2. `grace_s` has passed since the *quorum* was reached: K learners that together have at least half
+   of the expected tokens. K is 1 by default, so without the token requirement one fast learner
+   would close every round alone.
+3. K learners have answered, but with less than half of the tokens, and `longest_grace_s` has
+   passed. Such a round is *thin*.
+4. The deadline has passed, and every learner has taken enough steps to be able to answer. With the
+   pseudo-gradients of K learners the round is merged. With fewer it is *abandoned*, and its
+   pseudo-gradients wait for the next round. Without a deadline, a learner that hangs could block
+   the fragment forever.
 
 Late pseudo-gradients from earlier rounds are included in the merge, but can't close a round before
 its deadline. If they could, the learners that are on time for this round would miss it.
 
-`timing.py` works out these times. Guests are no part of a round (`guests.py`).
+`rounds.py` opens and closes rounds, and `timing.py` sets their time limits. Guests (untrusted
+learners) never count here.
 """
 
 from __future__ import annotations
@@ -36,38 +38,47 @@ from atoll.core.method.roster import Member
 from atoll.core.reasons import Reason
 
 THIN = "thin"
+"""The reason code for a round that is merged without having reached its quorum."""
 ABANDONED = "abandoned"
+"""The reason code for a round that ends without a merge."""
 
 
 @dataclass(slots=True)
 class Round:
-    """One call of one fragment, until it closes.
-
-    `expected` has the tokens that each called learner should have, `arrived` the pseudo-gradients
-    for this round, `missing` the learners that it waits for. `enough_s` is when K learners were in,
-    `quorum_s` when the quorum was complete.
-    """
+    """An open round of one fragment. Dictionaries are keyed by the learner's name."""
 
     number: int
     called_s: float
     deadline_s: float
     grace_s: float
+    """How long to wait for the remaining learners once the quorum is reached."""
     longest_grace_s: float
+    """How long to wait for a quorum once K learners have answered."""
     tau: int = 1
+    """How many steps learners should allow from the call until they install the new version."""
     expected: dict[str, int] = field(default_factory=dict)
+    """For each called learner, the tokens that it has trained since the previous call."""
     arrived: dict[str, PseudoGradient] = field(default_factory=dict)
     missing: dict[str, int] = field(default_factory=dict)
+    """The entries of `expected` for the learners that the round still waits for."""
     expected_tokens: int = 0
+    """The sum of `expected` over the learners that have answered or are missing."""
     arrived_tokens: int = 0
+    """The sum of `expected` over the learners that have answered."""
     needed: int = 1
+    """How many learners must answer: K, or fewer if the run may degrade."""
     enough_s: float = NEVER
+    """When `needed` learners had answered; `NEVER` until then."""
     quorum_s: float = NEVER
+    """When the learners that had answered also had enough of the tokens; `NEVER` until then."""
     called_steps: dict[str, int] = field(default_factory=dict)
     """The step at which each learner was called."""
 
-    def is_early(self, members: Mapping[str, Member]) -> bool:
-        """Whether a learner that is missing hasn't had its turn yet. It cuts after the
-        steps that it was ahead, and may have to wait as long for a buffer.
+    def needs_more_steps(self, members: Mapping[str, Member]) -> bool:
+        """Whether a missing learner hasn't yet taken enough steps to be able to answer.
+
+        A learner only copies the fragment after the steps that it had already begun
+        (`steps_ahead`), and may wait as many steps again for a free buffer.
         """
         return any(
             members[name].step <= step + 2 * members[name].said.steps_ahead
@@ -80,7 +91,7 @@ class Round:
         return name in self.expected and name not in self.arrived
 
     def arrive(self, name: str, pseudo_gradient: PseudoGradient) -> None:
-        """A pseudo-gradient for this round has arrived."""
+        """Add a learner's pseudo-gradient for this round."""
         assert self.awaits(name), "nobody arrives uncalled, or twice"
         self.arrived[name] = pseudo_gradient
         # Count what was expected, not what the pseudo-gradient has. It may carry the
@@ -92,7 +103,7 @@ class Round:
             self.expected_tokens += self.expected[name]
 
     def wait_for(self, names: Container[str]) -> None:
-        """Wait for these learners, if they were called and haven't answered."""
+        """Wait for exactly these learners, as far as they were called and haven't answered."""
         self.missing = {
             name: tokens
             for name, tokens in self.expected.items()
@@ -102,7 +113,7 @@ class Round:
         self.expected_tokens = self.arrived_tokens + total(self.missing.values())
 
     def update_quorum(self, needed: int, min_share: float, now_s: float) -> None:
-        """Note when enough learners were in, and when the quorum was complete."""
+        """Update `enough_s` and `quorum_s`. A quorum needs `min_share` of the expected tokens."""
         self.needed = needed
         are_enough = len(self.arrived) >= needed
         is_quorum = are_enough and self.arrived_tokens >= min_share * self.expected_tokens

@@ -1,14 +1,17 @@
-"""Which learners there are, and the state of each.
+"""The syncer's list of learners (*members*), and whether each is live, busy, away or has left.
 
-    live -> busy   connected, but no step for `busy_after_steps` times its usual step time
-    live -> away   disconnected, or silent for `silence_s`
-    away -> live   any message
+    live -> busy   it announced a pause, or took no step for `busy_after_steps` usual step times
+    busy -> live   it is taking steps again
+    live -> away   it is disconnected, or was silent for `silence_s`. The same goes for busy
+    away -> live   any report
     any  -> left   it left on purpose. Its remaining work may still be merged
 
-Rounds don't call or wait for busy or away learners, but those learners keep their place.
+Rounds only call and wait for live learners. Busy and away learners remain members, and keep their
+unmerged work. `members.py` decides who joins and who is removed.
 
-Receiving a message only updates a timestamp. Each learner has one current entry in a heap. When
-that entry comes due, the learner's deadline is checked, and moved if necessary.
+With hundreds of learners, timeouts have to be cheap. So a message only updates a timestamp. Each
+learner has one current entry in a heap. When that entry comes due, the learner's real deadline is
+checked, and a new entry is added if the deadline has moved.
 """
 
 from __future__ import annotations
@@ -25,48 +28,58 @@ from atoll.core.states import AWAY, BUSY, LEFT, LIVE
 
 @dataclass(slots=True)
 class Member:
-    """One learner's current life: how it is doing, and how much of its work is merged.
+    """What the syncer knows about one *life* of a learner, from when it joins until it leaves.
 
-    Lists are indexed by fragment. `through` is the token count up to which its work is merged,
-    `called_tokens` its count at the last call, `answered` the last round that it answered,
-    `dropped` the newest pseudo-gradient that was dropped although it was valid, and `dropped_why`
-    the reason.
+    A learner that rejoins gets a new `Member`, and counts its steps and tokens from 0. Lists are
+    indexed by fragment. Snapshots store these fields by name.
     """
 
     name: str
     process: str
+    """The ID of the process that has joined under this name."""
     incarnation: int
+    """The number of this life. It is unique in the run."""
     through: list[int]
+    """For each fragment, the learner's token count up to which its work is merged."""
     called_tokens: list[int]
+    """For each fragment, the learner's token count at the fragment's last call."""
     answered: list[int]
+    """For each fragment, the number of the last round that the learner answered."""
     dropped: list[int]
+    """For each fragment, the number of the newest valid pseudo-gradient that the syncer dropped."""
     said: Standing
-    """Its newest report."""
+    """The learner's newest report."""
     dropped_why: dict[int, Reason] = field(default_factory=dict)
+    """For each fragment, why the pseudo-gradient in `dropped` was dropped."""
     told: int = 0
-    """The number of the last news sent to the learner. `told_s` is when it was sent."""
+    """The number of the last `News` message sent to the learner. `told_s` is when it was sent."""
     told_s: float = 0.0
     state: str = AWAY
     connected: bool = False
     step: int = 0
     tokens: int = 0
     step_s: float = 0.0
+    """How long one of its steps takes; 0 while that is unknown."""
     heard_s: float = 0.0
+    """When the syncer last heard from it."""
     stepped_s: float = 0.0
+    """When it last took a step, ended a pause or reconnected."""
     alive_s: float = 0.0
-    """When its loop last showed life in another way than by a step (`stalls.py`)."""
+    """When its loop last showed activity other than a step, such as a forward pass."""
     due_s: float = NEVER
+    """The time of its current entry in `Roster.heap`."""
     since_s: float = 0.0
-    """When it went away or left. Its place is kept for `max_away_s` from then."""
+    """When it went away or left. It remains a member for up to `max_away_s` from then."""
     came_s: float = 0.0
-    """When the site first joined; 0 if it has dropped out since."""
+    """When the site first joined the run; 0 if it has been removed and has rejoined since."""
     merged_s: float = 0.0
     """When its work was last merged or when it last became live, whichever is later."""
     warning: str = ""
-    """What is wrong with its work, for the people at that site."""
+    """A warning about its work, to be shown at its site."""
     outliers: int = 0
     """How many of its latest pseudo-gradients in a row disagreed with the others' work."""
     was_away: bool = False
+    """Whether it has been away in this life, so that a reconnect is worth logging."""
     began_s: float = -NEVER
     """When this life began; minus infinity after a syncer restart."""
     step_tokens: float = 0.0
@@ -76,7 +89,7 @@ class Member:
     merged_tokens: int = 0
     """The tokens of its merged pseudo-gradients, added up over all fragments."""
     through_steps: dict[int, int] = field(default_factory=dict)
-    """Like `through`, in steps."""
+    """For each fragment, the learner's step up to which its work is merged."""
 
     @property
     def has_stopped(self) -> bool:
@@ -85,21 +98,24 @@ class Member:
 
     @property
     def own_steps(self) -> int:
-        """The steps of its process, over all its lives."""
+        """The steps that its process has taken, including those of earlier lives."""
         return self.said.steps_before + self.step
 
     @property
     def tokens_per_s(self) -> float:
-        """How fast it trains. Only ask once it has reported a step and its time."""
+        """Its training speed. Only valid once it has reported a step and a step time."""
         return self.tokens / self.step / self.step_s
 
     def heard(self, epoch: int) -> int:
-        """The number of the last news the learner got from this syncer. 0 means send everything."""
+        """The number of the last `News` that the learner received since the syncer's last start.
+
+        `epoch` is the number of that start. With 0, the learner is sent everything.
+        """
         return self.said.heard if self.said.epoch == epoch else 0
 
 
 def new_member(name: str, process: str, incarnation: int, num_fragments: int) -> Member:
-    """A new life. It counts as away until it reports."""
+    """A member for a learner that has just joined. It is away until `Roster.connect`."""
     zeros = [0] * num_fragments
     return Member(
         name,
@@ -115,10 +131,11 @@ def new_member(name: str, process: str, incarnation: int, num_fragments: int) ->
 
 @dataclass(slots=True)
 class Roster:
-    """The members by name, and when to check each again."""
+    """The members by name, and their timeouts."""
 
     members: dict[str, Member] = field(default_factory=dict)
     heap: list[tuple[float, str]] = field(default_factory=list)
+    """When to check each member for a timeout, with its name. May contain outdated entries."""
 
     def present(self, name: str) -> Member | None:
         """The member under this name, unless it has left."""
@@ -126,7 +143,7 @@ class Roster:
         return member if member is not None and member.state != LEFT else None
 
     def current(self, name: str, incarnation: int) -> Member | None:
-        """The member, if this is its current life."""
+        """The member under this name, if it hasn't left and this is the number of its life."""
         member = self.present(name)
         return member if member is not None and member.incarnation == incarnation else None
 
@@ -141,31 +158,31 @@ class Roster:
         member.heard_s = now_s
         member.stepped_s = now_s
         member.merged_s = now_s
-        self._watch(member, settings)
+        self._schedule_check(member, settings)
 
     def disconnect(self, member: Member) -> None:
         """Mark a member as away because it lost its connection."""
         member.connected = False
         member.state = AWAY
 
-    def busy(self, member: Member) -> bool:
+    def set_busy(self, member: Member) -> bool:
         """Mark a live member as busy. Returns whether its state changed."""
         if member.state == LIVE:
             member.state = BUSY
             return True
         return False
 
-    def idle(
+    def note_step_age(
         self, member: Member, now_s: float, step_age_s: float, settings: ProtocolSettings
     ) -> bool:
-        """Record the age of a member's last step. Returns whether it became busy, or live again.
+        """Record how long ago a member's last step was. Returns whether it became busy or live.
 
         A learner resets that age when an announced pause ends, so it is live again right after an
         evaluation.
         """
         member.stepped_s = max(member.stepped_s, now_s - step_age_s)
         if step_age_s > _busy_after_s(member, settings):
-            return self.busy(member)
+            return self.set_busy(member)
         if member.state == LIVE:
             return False
         member.state = LIVE
@@ -173,7 +190,7 @@ class Roster:
         return True
 
     def expire(self, now_s: float, settings: ProtocolSettings) -> list[Member]:
-        """The members whose state changes now, because they were silent or took no steps."""
+        """Mark silent members as away, and members without steps as busy. Returns both kinds."""
         changed: list[Member] = []
         while self.heap and self.heap[0][0] <= now_s:
             at_s, name = heapq.heappop(self.heap)
@@ -191,11 +208,11 @@ class Roster:
                 member.state = BUSY
                 changed.append(member)
             # Usually it has reported since, so check again later.
-            self._watch(member, settings)
+            self._schedule_check(member, settings)
         return changed
 
     def next_deadline_s(self) -> float:
-        """When to check again. This may be earlier than necessary, which is harmless."""
+        """When to call `expire`. This may be earlier than necessary, which is harmless."""
         return self.heap[0][0] if self.heap else NEVER
 
     @property
@@ -208,10 +225,11 @@ class Roster:
         return [self.members[name] for name in self.names(LIVE)]
 
     def names(self, state: str) -> tuple[str, ...]:
-        """The members in this state, sorted."""
+        """The names of the members in this state, sorted."""
         return tuple(sorted(name for name, member in self.members.items() if member.state == state))
 
-    def _watch(self, member: Member, settings: ProtocolSettings) -> None:
+    def _schedule_check(self, member: Member, settings: ProtocolSettings) -> None:
+        """Add a heap entry for the earliest time at which the member could become busy or away."""
         due_s = member.heard_s + settings.silence_s
         if member.state == LIVE:
             due_s = min(due_s, member.stepped_s + _busy_after_s(member, settings))
@@ -221,5 +239,6 @@ class Roster:
 
 
 def _busy_after_s(member: Member, settings: ProtocolSettings) -> float:
+    """How long a member may go without a step before it counts as busy."""
     is_stepping = member.step_s > 0 and not member.has_stopped
     return settings.busy_after_steps * member.step_s if is_stepping else NEVER

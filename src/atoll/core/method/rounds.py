@@ -1,23 +1,25 @@
-"""The rounds of each fragment at the syncer: call it, collect pseudo-gradients, merge them, publish
-the result.
+"""Runs the syncer's rounds: asks for pseudo-gradients, has them merged, and publishes the result.
 
-    at rest          until the fragment is due. Then a round begins       `call_due`
-    a round is open  until enough have arrived, or its deadline passes    `_close_if_over`
-    merging          until the new version is on disk. Then publish it    `merged`
-    at rest          with the new version
+The model is split into fragments. To *call* a fragment is to ask the live learners for their
+pseudo-gradients of it: the changes that their training has made. Each fragment goes through these
+stages, independently of the others:
 
-Each fragment goes through these stages independently.
+    at rest          until the fragment is due, and is called               `call_due`
+    a round is open  until enough learners have answered, or time runs out  `_close_if_over`
+    merging          until the new version is on disk, and is published     `merged`
+
+No tensors are handled here. A closed round becomes a `Merge` effect (`merge_order.py`), which the
+syncer's driver carries out and answers with a `Merged` event.
 
 **A late pseudo-gradient isn't lost.** An example: a, b and c are called for round 12. The round
 closes without c, so version 5 has the work of a and b. A moment later, c's pseudo-gradient 30
 arrives. It is kept as a *fallback*, and then
 
     round 13 closes with nothing new from c   number 30 is merged with the others' pseudo-gradients
-    or c sends number 31 for round 13         31 has all the work of 30, which is dropped as
-                                              "replaced"
+    or c sends number 31 for round 13         31 includes all the work of 30, so 30 is dropped
 
-**Whether a pseudo-gradient may be merged** (`admission.py`) is checked three times: when the
-learner announces it (to avoid a wasted upload), when it arrives, and when its round closes. New
+**Whether a pseudo-gradient may be merged** (`admission.py`) is checked when the learner announces
+it (to avoid a wasted upload), when it arrives, and for a fallback again before the merge. New
 versions can change the answer in between.
 
 **At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
@@ -26,12 +28,11 @@ versions can change the answer in between.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Container, Iterable
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core.arithmetic import median, smooth
+from atoll.core.arithmetic import smooth
 from atoll.core.backoff import next_pause_s
 from atoll.core.bounded import capped_sum
 from atoll.core.events import NEVER
@@ -39,13 +40,14 @@ from atoll.core.ids import LastMerged, PseudoGradient
 from atoll.core.messages import WANTED
 from atoll.core.method import ending, guests, timing, unmerged
 from atoll.core.method.admission import refusal
-from atoll.core.method.interface import Weighed, Workload
+from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
+from atoll.core.method.merge_order import merge_order
 from atoll.core.method.news import fates_of
 from atoll.core.method.quorum import ABANDONED, THIN, Round
 from atoll.core.method.roster import Member
-from atoll.core.method.state import Fragment, MethodState
-from atoll.core.method.weights import usual_step, weight_of, why_implausible, with_room_left
+from atoll.core.method.state import RECENT_VERSIONS, Fragment, MethodState
+from atoll.core.method.weights import usual_step, why_implausible
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING
@@ -53,29 +55,21 @@ from atoll.core.troubles import OUTLIER, sentence
 from atoll.core.wording import enumerated
 
 CALLS_REMEMBERED = 8
-"""Call times to keep. A pseudo-gradient that is several rounds late still shows how long its
-learner takes.
+"""How many call times to keep per fragment, so that even a pseudo-gradient that is several rounds
+late shows how long its learner takes.
 """
 INTERVALS_REMEMBERED = 3
-"""A fragment's limits use the longest of this many sync intervals, because a pseudo-gradient may be
-a round late.
+"""How many of a fragment's recent sync intervals to keep. Weights use the longest of them, because
+a pseudo-gradient may be a round late.
 """
 MERGES_REMEMBERED = 3
-RECENT_VERSIONS = 3
-"""A learner whose last merge is more than this many versions ago isn't expected to send work."""
+"""How many merge durations to keep, for estimating how fast the syncer merges."""
 SENDERS_LEFT = Reason("early", "the sites that sent it have left")
 EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
 
 
-def _was_merged_lately(fragment: Fragment, member: Member) -> bool:
-    """Whether any of the learner's work was merged into this fragment recently."""
-    last_merged = fragment.marks.get(member.name)
-    return fragment.version - (last_merged.version if last_merged else 0) <= RECENT_VERSIONS
-
-
 def _is_waited_for(fragment: Fragment, member: Member) -> bool:
-    """Whether a round waits for this learner: it does if the learner was merged recently, or is too
-    new to have had a chance.
+    """Whether a round waits for this learner: if it was merged recently, or has only just joined.
 
     Only a name that the run hasn't seen before counts as new. A site that was gone must first be
     merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
@@ -83,7 +77,7 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
     """
     calls = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
     is_new = len(calls) <= RECENT_VERSIONS
-    return is_new or _was_merged_lately(fragment, member)
+    return is_new or fragment.has_recent_work_of(member.name)
 
 
 class Rounds:
@@ -108,8 +102,9 @@ class Rounds:
         return self.state.now_s
 
     def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
-        """Mark a fragment as changed. No other code does this. The named learners get news at the
-        end of the event (`SyncerCore._send_news`).
+        """Stamp a fragment as changed, so that the learners' next messages include it (`news.py`).
+
+        The learners in `names` get a message at the end of the current event.
         """
         fragment.changed = self.state.number
         self.out.notify(names)
@@ -124,7 +119,7 @@ class Rounds:
         blocked = [
             not fragment.at_rest or fragment.version < 0 for fragment in self.state.fragments
         ]
-        while (index := self.state.schedule.pick(self._needed(), blocked)) is not None:
+        while (index := self.state.schedule.pick(self._num_needed(), blocked)) is not None:
             call_at_s = timing.next_call_s(self.state, self.settings)
             if self._now < call_at_s:
                 self.state.call_at_s = call_at_s
@@ -133,6 +128,7 @@ class Rounds:
             self._call(self.state.fragments[index])
 
     def _call(self, fragment: Fragment) -> None:
+        """Open a round of this fragment, and notify the live learners."""
         state = self.state
         state.usual_step = usual_step(state.trusted_live())
         self._note_call(fragment)
@@ -147,20 +143,21 @@ class Rounds:
         self.mark_changed(fragment, state.roster.names(LIVE))  # their news has the call
 
     def _note_call(self, fragment: Fragment) -> None:
+        """Give the fragment its next round number, and remember when that round began."""
         fragment.round_number += 1
         self.state.called_s = self._now
         fragment.calls = [*fragment.calls, (fragment.round_number, self._now)][-CALLS_REMEMBERED:]
 
     def _expect(self, round: Round, index: int, member: Member) -> None:
-        """Call this learner, and expect all the tokens that it has trained since the last call."""
+        """Add a learner to a round, and expect the tokens it has trained since the last call."""
         # Expect at least 1. Before the first reports every count is 0, and a single pseudo-gradient
         # would complete the quorum.
         round.expected[member.name] = max(1, member.tokens - member.called_tokens[index])
         round.called_steps[member.name] = member.step
         member.called_tokens[index] = member.tokens
 
-    def _needed(self) -> int:
-        """K, or the number of live learners if the run may continue with fewer."""
+    def _num_needed(self) -> int:
+        """How many learners a merge needs: K, or only the live ones if the run may degrade."""
         if self.settings.on_quorum_loss == "degrade":
             return max(1, min(self.settings.quorum, self.state.schedule.num_counted))
         return self.settings.quorum
@@ -168,11 +165,11 @@ class Rounds:
     # ------------------------------------------------------------ who is there
 
     def presence_changed(self, member: Member) -> None:
-        """A member became live or stopped being live, so update which learners rounds wait for."""
+        """Update the schedule and the open rounds after a member's state has changed."""
         is_live = member.state == LIVE and member.name not in self.state.guests
         self.state.schedule.set_counts(member.name, is_live)
         if is_live and member.step > 0:
-            self._call_late(member)
+            self._add_to_open_rounds(member)
         self.recount(member)
         self.count_unmerged(member)
 
@@ -181,7 +178,7 @@ class Rounds:
         amounts = unmerged.amounts(self.state, self.settings, self.run, member)
         self.workload.on_unmerged(member, amounts)
 
-    def _call_late(self, member: Member) -> None:
+    def _add_to_open_rounds(self, member: Member) -> None:
         """Add a learner to the open rounds that began without it, and are short of learners."""
         for fragment in self.state.fragments:
             round = fragment.round
@@ -190,7 +187,7 @@ class Rounds:
                 self.mark_changed(fragment, [member.name])
 
     def drop_pseudo_gradients_of(self, name: str, code: str, sentence: str) -> None:
-        """A life was lost or replaced: drop its pseudo-gradients."""
+        """Drop a learner's waiting pseudo-gradients, because it was lost or replaced."""
         for fragment in self.state.fragments:
             pseudo_gradient = fragment.fallback.pop(name, None)
             if fragment.round is not None:
@@ -200,7 +197,10 @@ class Rounds:
                 self._drop(pseudo_gradient, Reason(code, sentence))
 
     def recount(self, changed: Member | None = None) -> None:
-        """Update which learners open rounds wait for, and whether there are enough."""
+        """Update which learners the open rounds wait for, and whether they have a quorum.
+
+        If only one member's state has changed, pass it as `changed`, which is faster.
+        """
         for fragment in self.state.fragments:
             self._recount(fragment, changed)
 
@@ -209,7 +209,7 @@ class Rounds:
         if round is None:
             return
 
-        def is_waited(member: Member) -> bool:
+        def should_wait_for(member: Member) -> bool:
             if member.name in state.interval.too_slow:
                 return False
             return member.state == LIVE and _is_waited_for(fragment, member)
@@ -219,9 +219,11 @@ class Rounds:
             # of 0.6. That delays reports, which makes more learners look busy, and each of those
             # causes another check.
             others = round.missing.keys() - {changed.name}
-            round.wait_for({*others, changed.name} if is_waited(changed) else others)
+            round.wait_for({*others, changed.name} if should_wait_for(changed) else others)
         else:
-            round.wait_for({member.name for member in state.roster.live() if is_waited(member)})
+            round.wait_for(
+                {member.name for member in state.roster.live() if should_wait_for(member)}
+            )
         self._update_quorum(round)
 
     # ------------------------------------------------------------ what arrives
@@ -236,63 +238,72 @@ class Rounds:
                 self.state.fragments[fate.fragment].refused = fate.sentence
 
     def arrived(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> None:
-        """A pseudo-gradient has arrived, from a learner that takes part or has just left."""
+        """Keep or drop an uploaded pseudo-gradient. `defect` says what is wrong with its bytes.
+
+        It goes into the open round if it answers that round, and otherwise becomes a fallback. Only
+        each learner's newest pseudo-gradient is kept, because it includes the earlier ones' work.
+        """
         fragment, name = self.state.fragments[pseudo_gradient.fragment], member.name
         if fragment.has(pseudo_gradient.id):
-            self.out.refuse(
-                name, "duplicate", f"pseudo-gradient {pseudo_gradient.id} has already arrived"
-            )
+            text = f"pseudo-gradient {pseudo_gradient.id} has already arrived"
+            self.out.refuse(name, "duplicate", text)
             return
         self._measure_arrival(fragment, pseudo_gradient, member)
-        # Keep only each learner's newest pseudo-gradient, because it contains the work of the
-        # earlier ones. It goes into the open round if it answers that round, and otherwise becomes
-        # the fallback.
-        open_round, kept = fragment.round, fragment.fallback
-        if open_round is not None and name in open_round.arrived:
-            kept = open_round.arrived
-        other = kept.get(name)
-        reason = self._refusal(pseudo_gradient, fragment)
-        if reason is None:
-            reason = why_implausible(pseudo_gradient, member, self.state.usual_step, self._now)
-        if reason is None and defect:
-            reason = Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
-        if reason is None and other is not None and other.id.number > pseudo_gradient.id.number:
-            reason = _replaced_by(other)
-        if reason is not None:
+        round = fragment.round
+        waiting = round.arrived if round and name in round.arrived else fragment.fallback
+        previous = waiting.get(name)
+        if reason := self._why_drop_upload(pseudo_gradient, defect, member, previous):
             self._drop(pseudo_gradient, reason)
             return
-        if other is not None:
-            self._drop(other, _replaced_by(pseudo_gradient))
-        if (
-            open_round is not None
-            and pseudo_gradient.call == open_round.number
-            and open_round.awaits(name)
-        ):
+        if previous is not None:
+            self._drop(previous, _replaced_by(pseudo_gradient))
+        if round and pseudo_gradient.call == round.number and round.awaits(name):
             fragment.fallback.pop(name, None)
-            open_round.arrive(name, pseudo_gradient)
+            round.arrive(name, pseudo_gradient)
             self._close_if_over(fragment)
         else:
-            kept[name] = pseudo_gradient
+            waiting[name] = pseudo_gradient
+
+    def _why_drop_upload(
+        self,
+        pseudo_gradient: PseudoGradient,
+        defect: str,
+        member: Member,
+        previous: PseudoGradient | None,
+    ) -> Reason | None:
+        """Why to drop a new upload, if at all. `previous` is the learner's waiting upload."""
+        if reason := self._refusal(pseudo_gradient, self.state.fragments[pseudo_gradient.fragment]):
+            return reason
+        if reason := why_implausible(pseudo_gradient, member, self.state.usual_step, self._now):
+            return reason
+        if defect:
+            return Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
+        if previous is not None and previous.id.number > pseudo_gradient.id.number:
+            return _replaced_by(previous)
+        return None
 
     def _measure_arrival(
         self, fragment: Fragment, pseudo_gradient: PseudoGradient, member: Member
     ) -> None:
-        """Measure how long this learner takes from call to arrival, even if the pseudo-gradient is
-        late or refused. This determines how long rounds wait. A call isn't measured if the learner
+        """Measure how long this learner takes from call to arrival, which sets how long rounds
+        wait.
+
+        Late and refused pseudo-gradients are measured too. A call isn't measured if the learner
         hadn't trained yet, because it was still downloading the model.
         """
         index = fragment.number
         took_s = self._now - fragment.called_s(pseudo_gradient.call)
-        is_first = (
+        is_first_answer = (
             pseudo_gradient.id.incarnation == member.incarnation
             and pseudo_gradient.call > member.answered[index]
         )
-        if is_first and took_s >= 0:
+        if is_first_answer and took_s >= 0:
             member.answered[index] = pseudo_gradient.call
             if member.called_tokens[index] > 0:
                 member.arrive_s = smooth(member.arrive_s, took_s)
 
     def _refusal(self, pseudo_gradient: PseudoGradient, fragment: Fragment) -> Reason | None:
+        """Why this pseudo-gradient can't be merged now (`admission.py`); None if it can."""
         member = self.state.roster.members.get(pseudo_gradient.id.learner)
         if member is None:
             return Reason(LIFE_OVER, f"{pseudo_gradient.id.learner} is no longer in the run")
@@ -307,12 +318,13 @@ class Rounds:
         self.call_due()
 
     def _update_quorum(self, round: Round) -> None:
-        needed = self._needed()
+        needed = self._num_needed()
         if self.settings.on_quorum_loss == "degrade":  # some may have joined since the call
             needed = max(1, min(needed, len(round.expected)))
         round.update_quorum(needed, self.settings.min_token_share, self._now)
 
     def _close_if_over(self, fragment: Fragment) -> None:
+        """Merge or abandon the fragment's open round, if it has nothing more to wait for."""
         round = fragment.round
         if round is None:
             return
@@ -321,7 +333,7 @@ class Rounds:
         if not had_quorum and round.quorum_s < NEVER:
             waited_s = self._now - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
-        if self._now >= round.deadline_s and round.is_early(self.state.roster.members):
+        if self._now >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
             round.deadline_s = self._now + self.settings.beat_s
         if self._now < round.over_s():
             return
@@ -347,23 +359,14 @@ class Rounds:
         pseudo_gradients = round.arrived | fragment.fallback
         fragment.fallback, fragment.closed_s = {}, self._now
         self._tally_round(round, pseudo_gradients)
-        counted = guests.counted(self.state, fragment, pseudo_gradients)
-        terms = guests.terms(self.state, self.settings, fragment, pseudo_gradients, counted)
-        weighed = self.workload.weigh(fragment, terms)
-        if weighed is None:
-            weight_to_come = self._weight_to_come(fragment, pseudo_gradients)
-            weighed = Weighed(with_room_left(terms, weight_to_come), leads=())
-        credited, tokens, spent = self._credited(fragment, counted, weighed.terms)
-        fragment.merge = fx.Merge(
-            fragment=fragment.number,
-            version=fragment.version + 1,
-            round=round.number,
-            terms=credited,
-            merged_tokens=tokens,
-            reason=reason,
-            spent=spent,
-            leads=weighed.leads,
-            coding=self.state.interval.down_coding,
+        fragment.merge = merge_order(
+            self.state,
+            self.settings,
+            self.workload,
+            fragment,
+            pseudo_gradients,
+            round.number,
+            reason,
         )
         self.out.add(fragment.merge)
 
@@ -376,96 +379,23 @@ class Rounds:
             tally.grace_s += round.grace_s
             tally.waited_s += self._now - round.quorum_s
 
-    def _credited(
-        self,
-        fragment: Fragment,
-        pseudo_gradients: dict[str, PseudoGradient],
-        terms: Iterable[fx.MergeTerm],
-    ) -> tuple[tuple[fx.MergeTerm, ...], int, int]:
-        """The terms with their credits, and the fragment's merged tokens and spent budget once they
-        are merged.
-        """
-        tokens, spent = fragment.merged_tokens, fragment.spent
-        usual, credited = self.state.usual_step.tokens, []
-        for term in terms:
-            name = term.learner
-            member, pseudo_gradient = self.state.roster.members[name], pseudo_gradients[name]
-            # Bad work is only detected during the merge, after its tokens have been counted. To
-            # make up for that, the learner's next pseudo-gradient isn't counted. Otherwise one
-            # broken or lying learner out of eight would use up an eighth of the budget.
-            if member.outliers:
-                credited.append(replace(term, credit=fx.Credit(0, 0.0)))
-                continue
-            # Until a learner has had work merged that agrees with the others' work, its tokens per
-            # step are capped at the usual number. Otherwise it could end the run early.
-            num_tokens = pseudo_gradient.tokens
-            if (
-                member.has_stopped
-                and pseudo_gradient.at_step == member.step
-                and name not in self.state.guests
-            ):
-                # Several processes only add up a step's tokens after they have cut.
-                num_tokens = max(num_tokens, member.tokens - pseudo_gradient.first_token)
-            if usual and not member.step_tokens:
-                num_tokens = min(num_tokens, round(usual * pseudo_gradient.steps))
-            if term.counts:
-                tokens = capped_sum(tokens, num_tokens)
-            credit = None
-            if name in self.state.clocks and name not in self.state.guests:
-                credit = self.workload.credit(term, num_tokens)
-                spent = capped_sum(spent, round(credit.work))
-            credited.append(replace(term, credit=credit))
-        return tuple(credited), tokens, spent
-
-    def _weight_to_come(
-        self, fragment: Fragment, pseudo_gradients: dict[str, PseudoGradient]
-    ) -> float:
-        """The weight of work that trusted learners will send for a later round.
-
-        For a learner with no merged work yet, tokens per step are capped at the usual number.
-        Otherwise it could claim many tokens, send nothing, and so scale down the others' work.
-        """
-        if self.settings.unmerged == "drop":
-            return 0.0
-        quorum_s, weight = timing.quorum_step_s(self.state, self.settings), 0.0
-        trusted = [each for name, each in pseudo_gradients.items() if name not in self.state.guests]
-        usual = self.state.usual_step.tokens or median(
-            [each.tokens / each.steps for each in trusted]
-        )
-        for member in self.state.trusted_live():
-            if (
-                _was_merged_lately(fragment, member)
-                and member.name not in pseudo_gradients
-                and member.step > 0
-                and not member.has_stopped
-            ):
-                # While the K-th fastest learner takes 24 steps, one that is half as fast takes 12.
-                speed = quorum_s / max(quorum_s, member.step_s) if quorum_s > 0 else 1.0
-                steps = speed * self.settings.interval_steps(
-                    fragment.version, self.state.interval.steps
-                )
-                tokens = member.step_tokens or min(member.tokens / member.step, usual)
-                weight += weight_of(steps, tokens)
-        return weight
-
     def merge_work_of(self, names: Iterable[str]) -> None:
-        """Merge the work of these departed learners now, if there are enough pseudo-gradients,
-        instead of waiting for a round to close.
+        """Merge the work of these departed learners now, instead of waiting for a round to close.
+
+        A fragment is skipped if it is already being merged, or has too few pseudo-gradients.
         """
         for fragment in self.state.fragments:
             if fragment.merge is None and any(fragment.pseudo_gradients_of(name) for name in names):
                 self._merge_what_is_here(fragment, SENDERS_LEFT)
 
     def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
-        """Merge the pseudo-gradients that have arrived, without waiting. Returns False if there are
-        too few.
-        """
+        """Merge the pseudo-gradients that have arrived. Returns False if there are too few."""
         self._drop_outdated(fragment)
         round = fragment.round
         if round is None:  # only fallbacks are here, so make up a round that ends at once
             round = Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
         pseudo_gradients = round.arrived | fragment.fallback
-        if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._needed():
+        if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._num_needed():
             return False
         fragment.round = None
         self._close(fragment, round, reason)
@@ -474,8 +404,8 @@ class Rounds:
     # ------------------------------------------------------------ merged
 
     def merged(self, event: ev.Merged) -> None:
-        """A merge is on disk: publish it."""
-        merge = self._asked_for(event)
+        """Publish a new version, now that the driver has saved it."""
+        merge = self._ordered_merge(event)
         if merge is None:
             return
         fragment = self.state.fragments[merge.fragment]
@@ -484,15 +414,7 @@ class Rounds:
         self.state.is_new_model = event.is_new_model
         fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
         self._apply(merge, event.digest, is_recovered=False)
-        for term in merge.terms:
-            member = self.state.roster.present(term.learner)
-            if member is None:
-                continue
-            member.outliers = member.outliers + 1 if member.name in event.outliers else 0
-            if member.outliers:
-                member.step_tokens = 0.0  # cap its token claims again (`_credited`)
-            needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
-            member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
+        self._count_outliers(merge, event.outliers)
         self.workload.on_cosines(merge, event.cosines, self.out)
         self._publish(fragment)
         self._drop_outdated(fragment)
@@ -507,9 +429,21 @@ class Rounds:
         }
         self.call_due()
 
+    def _count_outliers(self, merge: fx.Merge, outliers: Container[str]) -> None:
+        """Track whose work disagreed with the rest of a merge, and warn if it keeps doing so."""
+        for term in merge.terms:
+            member = self.state.roster.present(term.learner)
+            if member is None:
+                continue
+            member.outliers = member.outliers + 1 if member.name in outliers else 0
+            if member.outliers:
+                member.step_tokens = 0.0  # cap its token claims again (`merge_order.py`)
+            needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
+            member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
+
     def merge_failed(self, event: ev.MergeFailed) -> None:
-        """A merge failed. Try again later, unless these pseudo-gradients can't be merged."""
-        merge = self._asked_for(event)
+        """Retry a failed merge later, or drop its pseudo-gradients if they can never be merged."""
+        merge = self._ordered_merge(event)
         if merge is None:
             return
         fragment = self.state.fragments[merge.fragment]
@@ -530,7 +464,8 @@ class Rounds:
         self.state.tally.abandoned += 1
         self.call_due()
 
-    def _asked_for(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
+    def _ordered_merge(self, event: ev.Merged | ev.MergeFailed) -> fx.Merge | None:
+        """The merge that this event answers. If no such merge was ordered, refuse the event."""
         fragment = self.state.fragment(event.fragment)
         merge = fragment.merge if fragment else None
         if merge is None or merge.version != event.version:
@@ -539,7 +474,7 @@ class Rounds:
         return merge
 
     def _apply(self, merge: fx.Merge, digest: str, is_recovered: bool) -> None:
-        """A version is on disk: note which work it contains."""
+        """Update the state with a saved merge, whether it is new or replayed from the log."""
         fragment, tally = self.state.fragments[merge.fragment], self.state.tally
         assert merge.version == fragment.version + 1, "versions rise by one"
         fragment.version, fragment.digest = merge.version, digest
@@ -551,31 +486,34 @@ class Rounds:
         self.state.spent = over_fragments([other.spent for other in fragments])
         self.workload.on_version(merge, spent_before, is_recovered)
         for term in merge.terms:
-            pseudo_gradient = term.pseudo_gradient
-            name, incarnation = pseudo_gradient.id.learner, pseudo_gradient.id.incarnation
-            fragment.marks[name] = LastMerged(incarnation, pseudo_gradient.id.number, merge.version)
-            if name in self.state.clocks:  # also while merging is paused, which has its own limit
-                self.state.clocks[name].unmerged_s = 0.0
-            member = self.state.roster.members.get(name)
-            if member is not None and member.incarnation == incarnation:
-                assert pseudo_gradient.end_token > member.through[fragment.number], (
-                    "work is counted once"
-                )
-                member.through[fragment.number] = pseudo_gradient.end_token
-                member.through_steps[fragment.number] = pseudo_gradient.at_step
-                member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
-                member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
-                member.merged_s = self._now
-                self.state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
+            self._note_merged(fragment, term.pseudo_gradient)
         if merge.terms:
             tally.merges += 1
             tally.solo += int(len(merge.terms) == 1)
             tally.learners_merged += len(merge.terms)
 
+    def _note_merged(self, fragment: Fragment, pseudo_gradient: PseudoGradient) -> None:
+        """Record that the fragment's newest version contains this pseudo-gradient."""
+        id, index = pseudo_gradient.id, fragment.number
+        fragment.marks[id.learner] = LastMerged(id.incarnation, id.number, fragment.version)
+        if self.state.joined_as_trusted(id.learner):
+            # Reset the timer even while merging is paused, because a pause has its own time limit.
+            self.state.clocks[id.learner].unmerged_s = 0.0
+        member = self.state.roster.members.get(id.learner)
+        if member is None or member.incarnation != id.incarnation:
+            return
+        assert pseudo_gradient.end_token > member.through[index], "work is counted once"
+        member.through[index] = pseudo_gradient.end_token
+        member.through_steps[index] = pseudo_gradient.at_step
+        member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
+        member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
+        member.merged_s = self._now
+        self.state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
+
     # ------------------------------------------------------------ published
 
     def initial_stored(self, event: ev.InitialStored) -> None:
-        """Version 0 of a fragment is on disk."""
+        """Publish a fragment's initial weights (version 0), now that they are on disk."""
         state, fragment = self.state, self.state.fragment(event.fragment)
         if fragment is None:
             self.out.refuse("driver", "unasked", f"there is no fragment {event.fragment}")
@@ -595,11 +533,11 @@ class Rounds:
     # ------------------------------------------------------------ dropped
 
     def _drop(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
+        """Have a pseudo-gradient's memory freed, and tell its learner that it won't be merged."""
         dropped, fragment = self.state.tally.dropped, self.state.fragments[pseudo_gradient.fragment]
         dropped[reason.code] = dropped.get(reason.code, 0) + 1
         if self._refusal(pseudo_gradient, fragment) is None:
-            # Remember the drop, so that the same pseudo-gradient is refused if it is uploaded
-            # again.
+            # Remember the drop, so that a second upload of this pseudo-gradient is refused.
             member = self.state.roster.members[pseudo_gradient.id.learner]
             member.dropped[fragment.number] = pseudo_gradient.id.number
             member.dropped_why[fragment.number] = reason
@@ -609,11 +547,10 @@ class Rounds:
         self.out.notify([pseudo_gradient.id.learner])
 
     def make_room(self) -> None:
-        """Drop the smallest fallback, a guest's if there is one. The next pseudo-gradient includes
-        its work.
+        """Free memory by dropping the fallback with the fewest tokens, preferring a guest's.
 
-        At the end of a run there is no next pseudo-gradient. Then merge instead, unless a merge is
-        about to free some memory anyway.
+        No work is lost, because the learner's next pseudo-gradient includes it. At the end of a run
+        there is no next pseudo-gradient, so try to free memory by merging instead.
         """
         if self.state.phase == FINISHING:
             fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
@@ -627,13 +564,8 @@ class Rounds:
                 of_guests or waiting, key=lambda each: (each.tokens, each.id.learner)
             )
             del self.state.fragments[pseudo_gradient.fragment].fallback[pseudo_gradient.id.learner]
-            self._drop(
-                pseudo_gradient,
-                Reason(
-                    "memory",
-                    f"no memory left for {pseudo_gradient.id}: give the syncer more memory",
-                ),
-            )
+            text = f"no memory left for {pseudo_gradient.id}: give the syncer more memory"
+            self._drop(pseudo_gradient, Reason("memory", text))
 
     def _drop_outdated(self, fragment: Fragment) -> None:
         """Drop fallbacks that can no longer be merged."""
@@ -646,7 +578,7 @@ class Rounds:
     # ------------------------------------------------------------ the last work
 
     def stop_rounds(self) -> None:
-        """The run is ending. The pseudo-gradients of open rounds wait for the rest of the work."""
+        """End all open rounds when the run is ending. Their pseudo-gradients become fallbacks."""
         for fragment in self.state.fragments:
             if fragment.round is not None:
                 fragment.fallback.update(fragment.round.arrived)
@@ -654,7 +586,7 @@ class Rounds:
         self.state.call_at_s = NEVER
 
     def collect_last_work(self) -> None:
-        """After every event while the run is ending: call, merge and close fragments."""
+        """Call, merge and finalize fragments, after every event while the run is ending."""
         state = self.state
         while True:
             for fragment in state.fragments:
@@ -670,11 +602,15 @@ class Rounds:
                 self.mark_changed(fragment, state.roster.members)
 
     def _merge_or_finalize(self, fragment: Fragment) -> None:
-        """Nobody is awaited any more. A site that is too slow doesn't get a merge of its own, which
-        would only delay the end.
+        """Merge a fragment's remaining work, or else mark it as final. No site is awaited any more.
+
+        If only sites with too slow links have work left, it is dropped, because another merge would
+        only delay the end.
         """
-        is_worth_it = any(name not in self.state.interval.too_slow for name in fragment.fallback)
-        if is_worth_it and self._merge_what_is_here(fragment, ending.LAST_WORK):
+        is_worth_merging = any(
+            name not in self.state.interval.too_slow for name in fragment.fallback
+        )
+        if is_worth_merging and self._merge_what_is_here(fragment, ending.LAST_WORK):
             return
         for _, pseudo_gradient in sorted(fragment.fallback.items()):
             self._drop(pseudo_gradient, Reason("closed", "the fragment has had its last merge"))
@@ -684,7 +620,7 @@ class Rounds:
     # ------------------------------------------------------------ time, and restarts
 
     def next_deadline_s(self) -> float:
-        """When to check again."""
+        """When `tick` has to be called next."""
         deadlines_s = [
             fragment.round.over_s() if fragment.round else fragment.retry_at_s
             for fragment in self.state.fragments
@@ -700,7 +636,7 @@ class Rounds:
         self.close_and_call()
 
     def recovered(self, event: ev.MergeRecovered) -> None:
-        """A version was read back from the log."""
+        """Apply a merge that was read back from the log, unless the snapshot already has it."""
         merge = event.merge
         fragment = self.state.fragments[merge.fragment]
         if merge.version <= fragment.version:
@@ -713,13 +649,14 @@ class Rounds:
             self.state.tally.learners_live += len(merge.terms)
             # tau isn't in the log either, so the next call may come a little early (see `_call`).
             sync_interval = self.settings.interval_steps(merge.version - 1)
-            self.state.schedule.recovered(merge.fragment, sync_interval)
+            self.state.schedule.note_call_order(merge.fragment, sync_interval)
         fragment.round_number = max(fragment.round_number, merge.round)
 
     def restarted(self) -> None:
-        """The syncer restarted. Learners may have seen rounds that began after the snapshot, and
-        would ignore calls with lower numbers. So each epoch's round numbers start about a million
-        above the previous epoch's.
+        """Reschedule the calls after a syncer restart, and skip ahead in the round numbers.
+
+        Learners may have seen rounds that began after the snapshot, and would ignore calls with
+        lower numbers. So each start of the syncer gets its own range of about a million numbers.
         """
         self.state.schedule.restarted()
         for fragment in self.state.fragments:

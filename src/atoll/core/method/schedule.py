@@ -1,10 +1,13 @@
-"""Which fragment is due. This depends on step counts, never on a clock.
+"""Decides which fragment of the model is due to be merged, by counting the learners' steps.
 
-A fragment is due again when the learners have taken H steps since its last call. Learners differ in
-speed. A merge needs K of them, so the K-th fastest sets the pace. With K = 2 and learners that need
-1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has taken 16 steps by then, and the
-slowest sends the one or two that it has. If the slowest set the pace, one bad machine could stop
-the run. If a clock did, slow machines would merge after too few steps.
+To *call* a fragment is to ask the learners for their pseudo-gradients of it. `Rounds.call_due`
+calls what `Schedule.pick` returns. Each of the P fragments is due again when the learners have
+taken H steps since its last call. (`timing.py` may adjust H, and may delay a call that is due.)
+
+Learners differ in speed. A merge needs K of them, so the K-th fastest sets the pace. With K = 2 and
+learners that need 1 s, 2 s and 10 s per step, H = 8 means 16 s. The fastest has taken 16 steps by
+then, and the slowest sends the one or two that it has. If the slowest set the pace, one bad machine
+could stop the run. If a clock did, slow machines would merge after too few steps.
 
 Calls are spread evenly over the H steps, so that the load is steady. With P = 4, H = 8 and a
 look-ahead of 1 (the first calls go out a step early):
@@ -12,23 +15,18 @@ look-ahead of 1 (the first calls go out a step early):
     step        1   3   5   7   9  11  13  15  17
     fragment    1   2   3   0   1   2   3   0   1
 
-Calls stay H / P steps apart, rounded down. Say that nothing could be merged for an hour. Then all
-fragments are due at once. Without that spacing every learner would send its whole model in one
-burst, now and in every later sync interval. Instead the fragment with the oldest call comes first,
+Calls always stay H / P steps apart, rounded down. Say that nothing could be merged for an hour, so
+that all fragments are due at once. Without that spacing, every learner would send its whole model
+in one burst, now and every H steps from then on. Instead, the most overdue fragment comes first,
 and the others follow one by one.
 
-`timing.py` sets each sync interval, and may hold back a call that is due. Guests never count.
-
-**Each learner has a `Track`** with the step at which it makes each fragment due. After a call that
-is the learner's current step plus H. Steps of different learners are never compared, so a learner
-can join at any time and start at 0.
+**Each learner has a `Track`** with the step at which each fragment becomes due for it. After a
+call, that is the learner's current step plus H. Steps of different learners are never compared, so
+a learner can join at any time and start at 0.
 
 **A learner that was away** may come back with 1,000 unreported steps. They would make everything
-due at once, although the others have just merged. So for calls that it missed, its steps count from
-its first report after it returns (`missed`).
-
-Reports are by far the most frequent event, and most of them make nothing due. So `num_due` and
-`num_apart` are kept up to date instead of being counted each time.
+due at once, although the others have just merged. So for the calls that it missed, its steps count
+from its first report after it returns.
 """
 
 from __future__ import annotations
@@ -41,52 +39,59 @@ from atoll.core.settings import ProtocolSettings
 
 @dataclass(slots=True)
 class Track:
-    """The steps at which each fragment becomes due for one learner.
-
-    Fragment `index` is due from step `thresholds[index]` onwards. `apart_at` is the earliest step
-    for the next call of any fragment. If a fragment was called while the learner was away, it
-    becomes due `missed[index]` steps after the learner's next report. `returning` is true until
-    that report arrives.
-    """
+    """The steps at which fragments become due for one learner. Lists are indexed by fragment."""
 
     step: int
+    """The learner's last reported step."""
     counts: bool
+    """Whether the learner has a say in what is due. Only live, trusted learners do."""
     thresholds: list[int]
+    """The step from which each fragment is due."""
     missed: list[int]
+    """For a fragment that was called while the learner didn't count: how many steps after the
+    learner's next report the fragment becomes due. Otherwise 0.
+    """
     apart_at: int
+    """The earliest step for the next call of any fragment. This keeps calls apart."""
     returning: bool = False
+    """Whether the learner has just started to count, and hasn't reported a step since."""
 
 
 @dataclass(slots=True)
 class Schedule:
-    """The tracks of all learners, and counts over them. Lists are indexed by fragment.
+    """The tracks of all learners, and totals over them. Lists are indexed by fragment.
 
-    `num_due` counts the learners for which each fragment is due. `num_apart` counts the learners
-    that have reached their `apart_at`, and `num_counted` the live ones. `call_order` is the
-    sequence number of each fragment's last call, so the lowest is the most overdue (negative means
-    not called yet). `sync_intervals` is each fragment's current H, which grows during a run's first
-    rounds.
+    Reports are very frequent, and most of them make nothing due. So the totals are updated
+    incrementally, instead of being recounted for each report.
     """
 
     num_due: list[int]
+    """For how many counting learners each fragment is due."""
     call_order: list[int]
+    """The sequence number of each fragment's last call. The lowest is the most overdue, and a
+    negative number means that the fragment hasn't been called yet.
+    """
     sync_intervals: list[int]
+    """Each fragment's current H, which grows during a run's first rounds."""
     num_apart: int = 0
+    """How many counting learners have reached their `apart_at`."""
     num_counted: int = 0
+    """How many learners count (`Track.counts`)."""
     num_calls: int = 0
     tracks: dict[str, Track] = field(default_factory=dict)
 
     @staticmethod
     def of(settings: ProtocolSettings) -> Schedule:
-        """A schedule before the first call."""
-        # Negative numbers, in the order of the first calls. An offset can be H itself, hence 2 H.
+        """Create the schedule of a new run."""
+        # Order the fragments by the steps of their first calls. Such a step is at most H, so
+        # subtracting 2 H makes all numbers negative.
         order = [
             settings.first_offset_steps(fragment) - 2 * settings.H for fragment in range(settings.P)
         ]
         return Schedule([0] * settings.P, order, [settings.interval_steps(0)] * settings.P)
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
-        """Add a learner. It counts once it is live."""
+        """Add a learner that is at `step`. It doesn't count until `set_counts` is called."""
         self.remove(name)
         thresholds = []
         for fragment, sync_interval in enumerate(self.sync_intervals):
@@ -102,21 +107,21 @@ class Schedule:
         )
 
     def remove(self, name: str) -> None:
-        """A learner is gone."""
+        """Remove a learner, if it has a track."""
         if name in self.tracks:
             self.set_counts(name, False)
             del self.tracks[name]
 
     def set_counts(self, name: str, counts: bool) -> None:
-        """Only live learners count towards what is due."""
+        """Set whether a learner has a say in what is due."""
         track = self.tracks[name]
         if track.counts != counts:
             track.counts = track.returning = counts
             self.num_counted += 1 if counts else -1
-            self._count(track, 1 if counts else -1)
+            self._add_to_totals(track, 1 if counts else -1)
 
-    def _count(self, track: Track, by: int) -> None:
-        """Add a learner to the counts (1), or remove it (-1)."""
+    def _add_to_totals(self, track: Track, by: int) -> None:
+        """Add a track to `num_due` and `num_apart` (`by` = 1), or take it out (`by` = -1)."""
         for index, threshold in enumerate(track.thresholds):
             if track.step >= threshold:
                 self.num_due[index] += by
@@ -124,13 +129,13 @@ class Schedule:
             self.num_apart += by
 
     def report(self, name: str, step: int) -> bool:
-        """A learner is at `step`. Returns whether something may be due now."""
+        """Record that a learner is at `step`. Returns whether a fragment may have become due."""
         track = self.tracks[name]
-        passed = [at for at in (*track.thresholds, track.apart_at) if track.step < at <= step]
-        if not track.counts or not (passed or track.returning):
+        reached = [at for at in (*track.thresholds, track.apart_at) if track.step < at <= step]
+        if not track.counts or not (reached or track.returning):
             track.step = step
             return False
-        self._count(track, -1)
+        self._add_to_totals(track, -1)
         track.step = step
         if track.returning:  # its first report after it was away
             track.returning = False
@@ -139,11 +144,11 @@ class Schedule:
                     track.thresholds[index] = step + steps
                     track.apart_at = step + 1
             track.missed = [0] * len(track.missed)
-        self._count(track, 1)
+        self._add_to_totals(track, 1)
         return True
 
     def pick(self, quorum: int, blocked: list[bool]) -> int | None:
-        """The index of the most overdue fragment that may be called now, if there is one."""
+        """The most overdue fragment that is due for `quorum` learners and not `blocked`, if any."""
         if self.num_apart < quorum:
             return None
         due = [
@@ -154,9 +159,9 @@ class Schedule:
         return min(due, key=lambda index: self.call_order[index], default=None)
 
     def called(self, index: int, sync_interval: int) -> None:
-        """A fragment was called: start counting steps again."""
-        self.recovered(index, sync_interval)
-        distance = self._distance(sync_interval)
+        """Record that a fragment was called. It is due again in `sync_interval` steps."""
+        self.note_call_order(index, sync_interval)
+        distance = self._steps_to_next_call(sync_interval)
         self.num_due[index] = 0
         self.num_apart = 0 if distance else self.num_counted
         for track in self.tracks.values():
@@ -164,16 +169,19 @@ class Schedule:
             track.missed[index] = 0 if track.counts and not track.returning else sync_interval
             track.apart_at = track.step + distance
 
-    def _distance(self, interval: int) -> int:
-        """Steps until the next call. Sometimes 0 if the interval has fewer steps than fragments."""
+    def _steps_to_next_call(self, interval: int) -> int:
+        """The gap in steps after this call. It may be 0 if H is less than P."""
         count = len(self.sync_intervals)
         if interval >= count:
             return interval // count
         # Call number n belongs at step n * interval / count, rounded down.
         return (self.num_calls + 1) * interval // count - self.num_calls * interval // count
 
-    def recovered(self, index: int, sync_interval: int) -> None:
-        """A merge was read from the log, so the fragment was called after the snapshot."""
+    def note_call_order(self, index: int, sync_interval: int) -> None:
+        """Make this the most recently called fragment, without touching the learners' tracks.
+
+        This is all that can be restored of a call when its merge is replayed from the log.
+        """
         self.num_calls += 1
         self.call_order[index] = self.num_calls
         self.sync_intervals[index] = sync_interval

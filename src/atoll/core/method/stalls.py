@@ -1,24 +1,25 @@
-"""Nothing idles: a site whose work doesn't count is stopped, and a run without any other is
-suspended.
+"""Detects sites that use their machines without contributing to the model, so that they are
+stopped.
 
-Each trusted site has three clocks. With the defaults, and steps of a second:
+`Members.check_stall` stops such a site. If all sites have stalled, it suspends the run instead.
+Each trusted site has three timers (`Clocks`). With the default settings, and steps of one second:
 
-    the time                         may be        as with
-    in one announced pause           1 hour        an evaluation that hangs
-    in the loop, since a step        30 minutes    a deadlock, or a scaler that skips every step
-    in the loop, since a merge       34 minutes    a link that never suffices
+    timer         measures                      limit        catches
+    `paused_s`    an announced pause            1 hour       an evaluation that hangs
+    `idle_s`      training time since a step    30 minutes   a deadlock, or endless fp16 overflows
+    `unmerged_s`  training time since a merge   34 minutes   a link that is too slow for any upload
 
-A forward pass or a skipped sample is a sign of life, and sets the first two clocks back like a
-step. So an evaluation may take any time, unless it hangs.
+A forward pass or a skipped sample is a *sign of life*, and resets the first two timers. So an
+evaluation may take any time, unless it hangs.
 
-The first steps get an hour too, because they may compile. Slow steps and long rounds add to the
-limits. A large model adds the time for one fragment at about 1 Mbit/s, because a merge of any
-fragment is enough.
+A site's first steps get an hour, because they may compile the model. Slow steps, long rounds and
+large fragments raise the limits.
 
-The clocks only move when a site reports. So they stand still while the site or the syncer is away,
-and a run without sites waits: they may be in a queue, and cost nothing.
+The timers only advance when the site reports. So they stand still while the site or the syncer is
+down. A run without any sites just waits: they may be in a cluster's queue, and cost nothing.
 
-A loop that hangs after its work has counted is `HUNG`, and its supervisor starts it again.
+A site that hangs after some of its work was merged gets the code `HUNG`, and its supervisor
+restarts it. In all other cases the code is `STALLED`, and the run gives up on the site.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from __future__ import annotations
 from atoll.core.method import intervals
 from atoll.core.method.interface import Workload
 from atoll.core.method.roster import Member
-from atoll.core.method.state import MethodState
+from atoll.core.method.state import Clocks, MethodState
 from atoll.core.method.timing import quorum_step_s
 from atoll.core.method.unmerged import MISSED_CALLS
 from atoll.core.reasons import HUNG, STALLED, Reason
@@ -35,12 +36,14 @@ from atoll.core.states import AWAY, INITIAL
 from atoll.core.wording import duration
 
 MOST_SKIPPED = 30
-"""A scaler halves its scale whenever it skips a step. After so many, no scale is left to try."""
+"""An fp16 gradient scaler halves its scale whenever it skips a step. After this many skipped steps
+in a row, no useful scale is left to try.
+"""
 NOTHING_COUNTS = "no site's training was reaching the model"
-"""Why such a run is suspended."""
+"""The reason shown for a run that is suspended because all its sites have stalled."""
 IF_NORMAL = "If that is normal, raise {} under [run]"
 WHOLE_LIMIT, HALF_LIMIT = 1.0, 0.5
-"""A site is stopped at the whole of a limit. Half of it only serves `is_hopeless`."""
+"""A site is stopped when a timer passes its whole limit. `have_all_stalled` uses half of it."""
 
 
 def note_report(
@@ -50,39 +53,43 @@ def note_report(
     member: Member,
     has_stepped: bool,
 ) -> None:
-    """Move a trusted site's clocks."""
+    """Advance or reset a trusted site's timers, after a new report from that site."""
     clocks, said = state.clocks[member.name], member.said
-    took_s = min(state.now_s - clocks.reported_s, settings.silence_s)
+    elapsed_s = min(state.now_s - clocks.reported_s, settings.silence_s)
     clocks.reported_s = state.now_s
-    # A loop whose steps are all skipped has forward passes too.
+    # A loop that skips every step still runs forward passes, so those no longer count as life.
     shows_life = said.signs_of_life != clocks.signs_of_life and said.received.skipped < MOST_SKIPPED
     clocks.signs_of_life = said.signs_of_life
     if shows_life:
         member.alive_s = state.now_s
-    clocks.busy_s = clocks.busy_s + took_s if said.busy else 0.0
-    clocks.paused_s = clocks.paused_s + took_s if said.busy and not shows_life else 0.0
+    clocks.busy_s = clocks.busy_s + elapsed_s if said.busy else 0.0
+    clocks.paused_s = clocks.paused_s + elapsed_s if said.busy and not shows_life else 0.0
     if has_stepped or shows_life:
         clocks.idle_s = 0.0
     is_waiting_for_model = not member.step and (said.backlog or state.phase == INITIAL)
     if said.busy or member.has_stopped or is_waiting_for_model:
         return
     if not (has_stepped or shows_life):
-        clocks.idle_s += took_s
+        clocks.idle_s += elapsed_s
     # Work is only sent between two steps, so the time of one very long step doesn't count.
     is_between_steps = said.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
-    if member.step and is_between_steps and not _do_merges_wait(state, settings, workload):
-        clocks.unmerged_s += took_s
+    if member.step and is_between_steps and not _are_merges_delayed(state, settings, workload):
+        clocks.unmerged_s += elapsed_s
 
 
-def _do_merges_wait(state: MethodState, settings: ProtocolSettings, workload: Workload) -> bool:
-    """Whether merges wait for something that has a deadline of its own."""
-    if intervals.is_paused(state) or workload.is_merging_paused():
+def _are_merges_delayed(state: MethodState, settings: ProtocolSettings, workload: Workload) -> bool:
+    """Whether merges are delayed for a reason that has its own time limit.
+
+    No site is blamed for the lack of merges while a link is measured, while merging is paused for
+    missing data, or while a quorum above 1 may lack a site that isn't training.
+    """
+    if intervals.are_calls_paused(state) or workload.is_merging_paused():
         return True
-    pausing = (
+    not_training = (
         site.said.busy or not site.step or site.has_stopped or site.state == AWAY
         for site in state.trusted()
     )
-    return settings.quorum > 1 and any(pausing)
+    return settings.quorum > 1 and any(not_training)
 
 
 def why_stalled(
@@ -91,60 +98,88 @@ def why_stalled(
     run: RunSettings,
     workload: Workload,
     member: Member,
-    share: float = WHOLE_LIMIT,
+    fraction: float = WHOLE_LIMIT,
 ) -> Reason | None:
-    """Why to stop a trusted site, if one of its clocks has passed this share of its limit."""
-    name, clocks = member.name, state.clocks[member.name]
-    if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= share * run.patience_s:
-        return None
-    code, held_s = HUNG if member.merged_tokens else STALLED, max(run.max_held_s, run.patience_s)
-    if clocks.paused_s > share * held_s:
+    """Why to stop a trusted site, if one of its timers has passed this fraction of its limit."""
+    clocks = state.clocks[member.name]
+    if max(clocks.paused_s, clocks.idle_s, clocks.unmerged_s) <= fraction * run.patience_s:
+        return None  # no limit is below `patience_s`
+    return _why_not_stepping(settings, run, member, clocks, fraction) or _why_not_merged(
+        state, settings, run, workload, member, fraction
+    )
+
+
+def _why_not_stepping(
+    settings: ProtocolSettings, run: RunSettings, member: Member, clocks: Clocks, fraction: float
+) -> Reason | None:
+    """Check the timers `paused_s` and `idle_s`."""
+    name, skipped = member.name, member.said.received.skipped
+    code = HUNG if member.merged_tokens else STALLED
+    long_limit_s = max(run.max_held_s, run.patience_s)
+    if clocks.paused_s > fraction * long_limit_s:
         text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
         return Reason(code, f"{text}. {IF_NORMAL.format('max_held_s')}")
-    skipped = member.said.received.skipped
-    if skipped >= MOST_SKIPPED and clocks.idle_s > share * run.patience_s:
+    if skipped >= MOST_SKIPPED and clocks.idle_s > fraction * run.patience_s:
         text = f"{name} has skipped its last {skipped:,} steps, as after an overflow in fp16"
         return Reason(STALLED, f"{text}. Use bf16, or a lower learning rate")
-    steps_s = settings.busy_after_steps * member.step_s
-    if clocks.idle_s > share * (run.patience_s + steps_s if steps_s else held_s):
+    if member.step_s:
+        limit_s = run.patience_s + settings.busy_after_steps * member.step_s
+        setting = "patience_s"
+    else:  # it is still in its first steps, which may compile the model
+        limit_s, setting = long_limit_s, "max_held_s"
+    if clocks.idle_s > fraction * limit_s:
         text = f"{name} has taken no step for {duration(clocks.idle_s)}"
-        return Reason(
-            code, f"{text}. {IF_NORMAL.format('patience_s' if steps_s else 'max_held_s')}"
-        )
-    missed_s = MISSED_CALLS * max(member.step_s, quorum_step_s(state, settings))
-    limit_s = run.patience_s + settings.H * missed_s + run.fragment_s
-    if _is_merging(state, limit_s):  # so the rounds that the links need are of use
-        limit_s += state.needed_steps * missed_s
-    elif share == WHOLE_LIMIT and not is_hopeless(state, settings, run, workload):
-        return None  # no single site is to blame
-    if steps_s and clocks.unmerged_s > share * limit_s:
-        text = f"no work of {name} has been merged for {duration(clocks.unmerged_s)}"
+        return Reason(code, f"{text}. {IF_NORMAL.format(setting)}")
+    return None
+
+
+def _why_not_merged(
+    state: MethodState,
+    settings: ProtocolSettings,
+    run: RunSettings,
+    workload: Workload,
+    member: Member,
+    fraction: float,
+) -> Reason | None:
+    """Check the timer `unmerged_s`. Its limit allows for several missed rounds and an upload."""
+    unmerged_s = state.clocks[member.name].unmerged_s
+    allowed_per_step_s = MISSED_CALLS * max(member.step_s, quorum_step_s(state, settings))
+    limit_s = run.patience_s + settings.H * allowed_per_step_s + run.fragment_s
+    if _has_recent_merge(state, limit_s):
+        # Rounds that were lengthened for slow links do produce merges, so allow for them.
+        limit_s += state.needed_steps * allowed_per_step_s
+    elif fraction == WHOLE_LIMIT and not have_all_stalled(state, settings, run, workload):
+        return None  # nobody's work is being merged, so this site isn't to blame
+    if member.step_s and unmerged_s > fraction * limit_s:
+        text = f"no work of {member.name} has been merged for {duration(unmerged_s)}"
         return Reason(STALLED, f"{text}. Check its link, and the syncer's log")
     return None
 
 
-def _is_merging(state: MethodState, within_s: float) -> bool:
-    """Whether any trusted site's work has been merged lately."""
+def _has_recent_merge(state: MethodState, within_s: float) -> bool:
+    """Whether any trusted site that isn't away has had work merged in the last `within_s`."""
     merged = (site for site in state.trusted() if site.merged_tokens and site.state != AWAY)
     return any(state.clocks[site.name].unmerged_s <= within_s for site in merged)
 
 
-def is_hopeless(
+def have_all_stalled(
     state: MethodState, settings: ProtocolSettings, run: RunSettings, workload: Workload
 ) -> bool:
-    """Whether no trusted site is doing well, or is expected back. Sites that have stalled together
-    reach their limits one after another, so half of a limit is enough here.
+    """Whether every trusted site has stalled, and no missing site is expected back.
+
+    Sites that stall together reach their limits one after another, so half of a limit is enough
+    here.
     """
     for member in state.trusted():
-        if member.state == AWAY or not why_stalled(
-            state, settings, run, workload, member, HALF_LIMIT
-        ):
+        if member.state == AWAY:
+            return False
+        if not why_stalled(state, settings, run, workload, member, HALF_LIMIT):
             return False
     return not workload.expects_a_site_back()
 
 
 def long_pauses(state: MethodState, run: RunSettings) -> list[str]:
-    """A warning for each site that shows life, but hasn't trained for very long."""
+    """A warning for each site whose announced pause has lasted longer than `max_held_s`."""
     return [
         f"{member.name} has been busy with {member.said.busy} for over {duration(run.max_held_s)}"
         for member in state.trusted()

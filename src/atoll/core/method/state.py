@@ -1,11 +1,17 @@
-"""Everything that the method knows about a run, and how records on disk change it.
+"""The state of the syncer's rounds, learners and phase, and how log records change it.
 
-The state consists of plain values that can be saved and restored. Records change it only in
-`apply`, in numerical order. The same code runs live and after a restart.
+All modules in `core/method/` share one `MethodState`. It consists of plain values, so that it can
+be saved in a snapshot and restored. Snapshots store fields by name, so renaming a field breaks
+existing runs. Times that end in `_s` are on the syncer's clock, and `NEVER` is infinity.
 
-The method writes three kinds of records: `incarnation` (a life began, and ended the one before it),
-`departed` (a life ended) and `phase`. `workload/records.py` has the other kinds. `Rounds` handles
-the records of merges.
+A *record* is a decision in the run's log (`journal.py`). Records change the state only in
+`MethodState.apply`, which runs both live and after a restart. The method writes three kinds:
+
+    incarnation   a learner has joined. That begins a *life*, whose number is its incarnation
+    departed      a life has ended
+    phase         the run has entered a new phase
+
+`workload/records.py` handles the other kinds, and `rounds.py` applies the log entries of merges.
 """
 
 from __future__ import annotations
@@ -28,36 +34,42 @@ from atoll.core.settings import ProtocolSettings
 from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LEFT, TRAINING, Cause, Outcome, Stop
 
 LOST = "lost"
+"""The code for a life that ended without the learner leaving on purpose. Its work is dropped."""
 LOST_LINK = "its connection was lost"
 """The reason shown for a missing site that vanished without announcing that it was leaving."""
 
+RECENT_VERSIONS = 3
+"""A learner whose last merge is more than this many versions ago isn't expected to send work."""
+
 RIVALRY_S = 60.0
-"""How long the status mentions a process after it was last refused."""
+"""How long the status keeps warning about a `Rival` after its last refusal."""
 
 
 @dataclass(slots=True)
 class Fragment:
-    """One fragment: its version, the round or merge under way, and waiting pseudo-gradients."""
+    """One fragment of the model: its version, its round or merge, and waiting pseudo-gradients."""
 
     number: int
     version: int = -1
-    """The newest one on disk; -1 before version 0."""
+    """The newest version on disk; -1 until the initial weights (version 0) are saved."""
     digest: str = ""
     published_s: float = 0.0
     changed: int = 1
     """The number of the first `News` message that includes the current state (see `news.py`)."""
     merged_tokens: int = 0
-    """Tokens in all merges of this fragment. `spent` is how much of the budget they used."""
+    """The tokens in all merges of this fragment."""
     spent: int = 0
+    """How much of the run's length is merged into this fragment."""
     marks: dict[str, LastMerged] = field(default_factory=dict)
-    """The last merged pseudo-gradient of each learner."""
+    """The last merged pseudo-gradient of each learner, by the learner's name."""
     leads: dict[str, float] = field(default_factory=dict)
-    """How far each site's data is ahead, see `workload/shares.py`."""
+    """How far each site's data is ahead of its share of the model (`workload/shares.py`)."""
 
     round: Round | None = None
     round_number: int = 0
-    """The number of the last round. `calls` holds the times of the last few."""
+    """The number of the newest round."""
     calls: list[tuple[int, float]] = field(default_factory=list)
+    """The number and the start time of each of the last few rounds, oldest first."""
     needed_intervals: list[int] = field(default_factory=lambda: [0])
     """For each recent call, the longest sync interval in steps that the links needed until the next
     call. The last entry may still grow."""
@@ -67,14 +79,17 @@ class Fragment:
     """The reason for the latest refusal of a pseudo-gradient. Each merge clears it."""
 
     merge: Merge | None = None
+    """The merge that has been ordered, until it is on disk."""
     closed_s: float = 0.0
-    """When the merge was first asked for."""
+    """When the last round closed, and its merge was first ordered."""
     retry_at_s: float = NEVER
+    """When to order a failed merge again. `retry_pause_s` is the current backoff."""
     retry_pause_s: float = 0.0
 
     in_last_round: bool = False
-    """Whether it has been called for the last work (`ending.py`). After that it is `final`."""
+    """Whether the run is ending, and the learners were asked for their last work (`ending.py`)."""
     final: bool = False
+    """Whether the fragment has had its last merge."""
 
     def called_s(self, number: int) -> float:
         """When round `number` was called, or infinity if it never was. For a round too old to be in
@@ -86,7 +101,7 @@ class Fragment:
 
     @property
     def last_call_s(self) -> float:
-        """When it was last called."""
+        """When the fragment's newest round began."""
         return self.calls[-1][1]
 
     @property
@@ -96,13 +111,11 @@ class Fragment:
 
     @property
     def at_rest(self) -> bool:
-        """No round is open and no merge under way."""
+        """Whether the fragment has neither an open round nor a merge under way."""
         return self.round is None and self.merge is None
 
-    def give_up(self) -> None:
-        """Discard what doesn't survive a syncer crash: the open round, the merge, waiting
-        pseudo-gradients.
-        """
+    def discard_volatile(self) -> None:
+        """Discard what a crash loses: the open round, the merge and waiting pseudo-gradients."""
         self.round = self.merge = None
         self.retry_at_s, self.retry_pause_s = NEVER, 0.0
         self.fallback = {}
@@ -120,6 +133,14 @@ class Fragment:
             and last_merged.incarnation == id.incarnation
             and last_merged.number >= id.number
         )
+
+    def has_recent_work_of(self, name: str) -> bool:
+        """Whether one of the last few versions contains work of this learner.
+
+        This is true for every learner while the fragment has only had a few versions.
+        """
+        last_merged = self.marks.get(name)
+        return self.version - (last_merged.version if last_merged else 0) <= RECENT_VERSIONS
 
     def pseudo_gradients_of(self, name: str) -> list[PseudoGradient]:
         """The pseudo-gradients of this learner that may still be merged."""
@@ -141,6 +162,7 @@ class Tally:
     solo: int = 0
     """Merges with a single pseudo-gradient."""
     abandoned: int = 0
+    """Rounds that ended without a merge, or whose merge failed for good."""
     learners_merged: int = 0
     """Summed over all merges, as is `learners_live`. Their ratio is the participation."""
     learners_live: int = 0
@@ -148,11 +170,12 @@ class Tally:
     """How long rounds were allowed to wait for slow learners; `waited_s` is how long they did."""
     waited_s: float = 0.0
     dropped: dict[str, int] = field(default_factory=dict)
+    """How many pseudo-gradients were dropped, by reason code."""
 
 
 @dataclass(slots=True)
 class Record:
-    """A record that takes effect once it is on disk. Others do so at once: see `journal.py`."""
+    """A decision that is being written to the log, and takes effect once it is on disk."""
 
     kind: str
     fields: dict[str, str]
@@ -169,14 +192,19 @@ class Rival:
 
 @dataclass(slots=True)
 class Clocks:
-    """For how long a site's process hasn't done the run any good, see `stalls.py`."""
+    """A site's timers for detecting that it has stalled (`stalls.py`)."""
 
     signs_of_life: int = 0
+    """The site's activity counter in its last report, which came at `reported_s`."""
     reported_s: float = 0.0
     paused_s: float = 0.0
+    """How long it has been in an announced pause without a sign of life."""
     busy_s: float = 0.0
+    """How long its current announced pause has lasted."""
     idle_s: float = 0.0
+    """How long it has been in its training loop without a step or a sign of life."""
     unmerged_s: float = 0.0
+    """How long it has trained since its work was last merged."""
 
 
 @dataclass(slots=True)
@@ -184,47 +212,50 @@ class MethodState:
     """The state of the rounds, of the learners and of the run's phase."""
 
     epoch: int
-    """Each start of a syncer gets the next number."""
+    """Counts the starts of the syncer. It has nothing to do with epochs over the data."""
     fragments: list[Fragment]
     schedule: Schedule
     number: int = 1
-    """The number of the next news message, see `news.py`."""
+    """The number of the next `News` message (`news.py`)."""
     now_s: float = 0.0
 
     phase: str = INITIAL
-    """See `phases.py`. `why` says why the phase began."""
+    """The run's current phase (`phases.py`). `why` says why that phase began."""
     why: str = ""
     budget: int = 0
-    """What the length was when the phase began. It shows whether the run has grown since."""
+    """The run's length when the phase began. It shows whether the length was raised since."""
     proposed: str = ""
     """The next phase, until its record is on disk."""
     stop: Stop | None = None
-    """Set once the run is to end, until it trains again."""
+    """Why the run is ending or has ended; None while it should train."""
     outcome: Outcome | None = None
-    """What the count has said after the last merge (`workload/verdict.py`)."""
+    """How the run has ended, as decided after its last merge (`workload/verdict.py`)."""
     is_resumed: bool = False
     """Whether the user has started the sites again while the run was being suspended."""
     retried_at: int = -1
-    """How much was merged when the run last went back to training, because work was lost."""
+    """The value of `spent` when the run last went back to training to make up for lost work."""
     finishing_s: float = 0.0
     """When the sites were told to stop."""
     initialiser: str = ""
-    """The learner that was asked to send version 0. The next fields are its life and deadline."""
+    """The learner that was last asked to send the initial weights (version 0)."""
     initialiser_life: int = 0
+    """The initialiser's incarnation; 0 if nobody is being asked."""
     initialise_at_s: float = NEVER
+    """When to give up on the initialiser, unless another fragment arrives."""
     restarted_s: float = -NEVER
     helpers: list[int] = field(default_factory=list)
-    """The lives that have the same weights as the initialiser, and send them too."""
+    """The incarnations of the learners that have the initialiser's weights, and send them too."""
     initial_digest: str = ""
-    """See `News`."""
+    """The digest of the initial weights, so that learners that have them can skip the download."""
 
     record_number: int = 0
+    """The number of the newest record."""
     pending: dict[int, Record] = field(default_factory=dict)
-    """Records that aren't on disk yet, see `journal.py`."""
+    """The records that aren't on disk yet, by number."""
 
     roster: Roster = field(default_factory=Roster)
     guests: dict[str, int] = field(default_factory=dict)
-    """For each guest, the tokens per step that its invite allows, or 0. See `guests.py`."""
+    """The untrusted learners, each with the tokens per step that its invite allows, or 0."""
     incarnation: int = 0
     """The number of the newest life."""
     asking: dict[str, str] = field(default_factory=dict)
@@ -238,13 +269,13 @@ class MethodState:
     from_newer_copy: dict[str, Rival] = field(default_factory=dict)
     """For each learner, a process that has seen a newer copy of the run (see `members.py`)."""
     stopped: dict[str, Reason] = field(default_factory=dict)
-    """Processes that were stopped for their data, in case they haven't heard that."""
+    """Why each process was stopped, for the processes that may not join again (`bar`)."""
     stopped_why: str = ""
     """Why all sites were stopped at the run's start, until the user starts them again."""
     stopped_problem: str = ""
     """The facts behind `stopped_why` (`problems.encode`)."""
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
-    """A heap: when to give up on learners that are away or have left."""
+    """A heap of (time, incarnation, name): when to give up on learners that are away or left."""
 
     trained: int = 0
     """Tokens trained, as reported by learners. `merged` counts those in the shared model."""
@@ -252,30 +283,32 @@ class MethodState:
     spent: int = 0
     """How much of the run's length is merged: the sum of the workload's credits."""
     usual_step: UsualStep = field(default_factory=UsualStep)
-    """See `weights.why_implausible`."""
+    """The size and duration of a typical step, against which the learners' claims are checked."""
     quorum_wait_s: float = 0.0
-    """Smoothed time from call to quorum. `merge_s` runs from a round's close to its version."""
+    """The smoothed time from the start of a round to its quorum."""
     merge_s: float = 0.0
+    """The smoothed time from the close of a round until its version is on disk."""
     merges_s: list[float] = field(default_factory=list)
-    """How long the mergers were busy with each of the last few merges."""
+    """The computing time of each of the last few merges."""
     interval: SyncInterval = field(default_factory=SyncInterval)
-    """See `intervals.py`. `fitted_s` is when it was worked out, `told_interval` the last one
-    logged.
-    """
+    """The sync interval that the network links need (`intervals.py`)."""
     fitted_s: float = 0.0
+    """When `interval` was last computed."""
     told_interval: int = 0
+    """The sync interval that was last logged, in steps."""
     serving_s: float = 0.0
-    """The time that sites need between two calls, whatever their links."""
+    """The least time that sites need between two calls, however fast their links are."""
     is_new_model: bool = False
-    """Whether the last merge took the large outer step of a new model."""
+    """Whether the last merge used the outer step for a model that is trained from scratch."""
     measuring: list[str] = field(default_factory=list)
     """Calls pause until the links of these sites have been measured."""
     called_s: float = 0.0
-    """When any fragment was last called. A call that is due may wait until `call_at_s`."""
+    """When any fragment was last called."""
     call_at_s: float = NEVER
+    """When to make a call that is due but was delayed; `NEVER` if there is none."""
     tally: Tally = field(default_factory=Tally)
     clocks: dict[str, Clocks] = field(default_factory=dict)
-    """One for each site that has ever joined as a trusted site."""
+    """The stall timers of each site that has joined as a trusted site, even if it has left."""
     new_site_s: float = 0.0
     """When the newest site joined, or training began if that was later."""
 
@@ -289,7 +322,10 @@ class MethodState:
         return self.fragments[number] if 0 <= number < len(self.fragments) else None
 
     def count_tokens(self, member: Member, tokens: int, step: int) -> None:
-        """Count a learner's tokens up to `step`. Old reports change nothing."""
+        """Add a learner's new tokens to `trained`, given its running totals of tokens and steps.
+
+        Outdated totals change nothing, and implausible claims aren't counted in full.
+        """
         if tokens > member.tokens:
             steps = max(1, step - member.step)
             more = credible_tokens(tokens - member.tokens, steps, self.usual_step.tokens)
@@ -306,12 +342,16 @@ class MethodState:
         if event.is_guest:
             self.guests[event.learner] = event.step_tokens
 
+    def joined_as_trusted(self, name: str) -> bool:
+        """Whether this site was trusted when it last joined. Its invite may have changed since."""
+        return name in self.clocks
+
     def trusted(self) -> list[Member]:
         """The members that joined as trusted sites and haven't left, sorted by name."""
-        return [member for member in self.roster.everybody() if member.name in self.clocks]
+        return [member for member in self.roster.everybody() if self.joined_as_trusted(member.name)]
 
     def trusted_live(self) -> list[Member]:
-        """The live learners that aren't guests. Only they run the run."""
+        """The live learners that aren't guests. Only they determine the timing of rounds."""
         return [member for member in self.roster.live() if member.name not in self.guests]
 
     def pausing(self) -> list[str]:
@@ -342,8 +382,9 @@ class MethodState:
         return member.step_tokens or min(claimed, self.usual_step.tokens or claimed)
 
     def merged_step(self, name: str, with_ordered: bool) -> int:
-        """The step up to which a learner's work is in every fragment. `with_ordered` includes the
-        merges that are under way.
+        """The step up to which a learner's work is merged into every fragment.
+
+        With `with_ordered`, merges that are still under way count as done.
         """
         member, steps = self.roster.members[name], []
         for fragment in self.fragments:
@@ -370,11 +411,11 @@ class MethodState:
         remember(self.stopped, _key(member.name, member.process), reason)
 
     def why_stopped(self, name: str, process: str) -> Reason | None:
-        """What `bar` was told about this process, if anything."""
+        """Why this process was barred from joining again; None if it wasn't."""
         return self.stopped.get(_key(name, process))
 
     def forget(self, member: Member) -> None:
-        """Remove a member whose life is over and whose work is settled."""
+        """Remove a member whose life is over, and whose work is all merged or dropped."""
         self.schedule.remove(member.name)
         del self.roster.members[member.name]
 
@@ -397,17 +438,18 @@ class MethodState:
                 self._end_life(fields)
             case "phase":
                 self._set_phase(fields)
-            case "listed":
+            case "listed":  # `atoll up` has started the sites again
                 self.stopped_why = self.stopped_problem = ""
 
     def _begin_life(self, fields: dict[str, str], settings: ProtocolSettings) -> None:
+        """Add a member for a learner that has joined, in place of any older life under its name."""
         name, process = fields["learner"], fields["process"]
         incarnation = int(fields["incarnation"])
         self.incarnation = max(self.incarnation, incarnation)
         if self.asking.get(name) == process:
             del self.asking[name]
         old = self.roster.members.get(name)
-        if old is not None and old.incarnation > incarnation:
+        if old is not None and old.incarnation > incarnation:  # a newer life has begun already
             remember(self.replaced, _key(name, process), incarnation)
             return
         self.from_newer_copy.pop(name, None)
@@ -417,19 +459,20 @@ class MethodState:
         if old is not None:
             self.forget(old)
             member.came_s = old.came_s
-        before = self.processes.get(name)
-        if before is None:
+        previous_process = self.processes.get(name)
+        if previous_process is None:
             member.came_s = self.new_site_s = self.now_s
-        elif before != process:
-            remember(self.replaced, _key(name, before), incarnation)
+        elif previous_process != process:
+            remember(self.replaced, _key(name, previous_process), incarnation)
         remember(self.processes, name, process)
         clocks = self.clocks.pop(name, Clocks())  # a guest may have a trusted site's old name
         if "guest" not in fields:
-            remember(self.clocks, name, clocks if before == process else Clocks())
+            remember(self.clocks, name, clocks if previous_process == process else Clocks())
         self.roster.members[name] = member
         self.schedule.add(name, 0, settings)
 
     def _end_life(self, fields: dict[str, str]) -> None:
+        """Remove a member. A member that left on purpose stays until its uploads are merged."""
         member = self.roster.current(fields["learner"], int(fields["incarnation"]))
         if member is None:
             return
@@ -441,7 +484,8 @@ class MethodState:
             self.forget(member)
 
     def _set_phase(self, fields: dict[str, str]) -> None:
-        goes_on = self.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
+        """Enter a new phase. If the run goes back to training, undo the state of its ending."""
+        is_reopened = self.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
         if self.phase == INITIAL and fields["phase"] != SUSPENDED:
             self.new_site_s = self.now_s
             # Nothing is merged before this record, so the digests are those of version 0.
@@ -456,11 +500,12 @@ class MethodState:
             self.finishing_s = self.now_s
         if self.proposed == self.phase:
             self.proposed = ""
-        if goes_on:
+        if is_reopened:
             self.stop, self.is_resumed = None, False
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 
 
 def _key(name: str, process: str) -> str:
+    """The key of a process in `MethodState.replaced` and `MethodState.stopped`."""
     return f"{name}\n{process}"

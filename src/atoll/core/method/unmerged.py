@@ -1,7 +1,12 @@
-"""A learner's work that is trained, but not merged yet. Is it likely to reach the model?
+"""Estimates how much of a learner's trained but unmerged work will still reach the model.
 
-The run's progress counts such work, so that the sites stop in time (`workload/progress.py`). It
-doesn't count the work of a site that is away, hangs, or can't get its uploads through.
+Merges lag a round or two behind the training. The run's progress therefore includes unmerged work,
+or the sites would stop too late (`workload/progress.py`). But it leaves out work that is likely to
+be lost: that of a site that is away, hangs, or can't get its uploads through.
+
+Fragments of the model are merged separately, so the estimate is per fragment. Say that a learner is
+at step 50, and has begun one more step. Its work is merged up to step 40 in fragment 0, and up to
+step 46 in fragment 1. Then `amounts` returns 11 and 5 steps.
 """
 
 from __future__ import annotations
@@ -15,7 +20,9 @@ from atoll.core.states import AWAY, LEFT
 from atoll.core.troubles import UNSENT
 
 MISSED_CALLS = 4
-"""If a fragment was called so often since a site's last merge, its work isn't getting through."""
+"""If a fragment has had this many rounds since a site's last merge, the site's uploads are assumed
+not to get through.
+"""
 
 
 def amounts(
@@ -35,14 +42,14 @@ def settled_step(member: Member, fragment: Fragment) -> int:
 
 
 def sent_step(member: Member, fragment: Fragment) -> int:
-    """The step up to which a learner's work in this fragment has arrived, or is settled."""
+    """The step up to which a learner's work in this fragment is uploaded, merged or dropped."""
     pseudo_gradients = fragment.pseudo_gradients_of(member.name)
     steps = [each.at_step for each in pseudo_gradients if each.id.incarnation == member.incarnation]
     return max([settled_step(member, fragment), *steps])
 
 
 def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
-    """How long after its last sign of life a loop counts as hung."""
+    """How long a training loop may go without a step or a forward pass before it counts as hung."""
     if member.said.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
@@ -51,7 +58,7 @@ def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> 
 
 
 def is_getting_through(state: MethodState, member: Member) -> bool:
-    """Whether a learner's link is good enough for its work."""
+    """Whether a learner's link is fast enough for the rounds, and its uploads aren't stuck."""
     return member.name not in state.interval.too_slow and UNSENT not in member.said.troubles
 
 
@@ -62,10 +69,11 @@ def _is_expected(
     if member.name in state.guests or member.outliers:
         return False
     if member.state == LEFT:
-        return True  # as far as it has sent it
+        return True  # `_unmerged_in` only counts what it has uploaded
     if member.state == AWAY or not is_getting_through(state, member):
         return False
-    if not member.step_tokens and intervals.is_being_measured(member, state, settings):
+    has_merged_work = bool(member.step_tokens)
+    if not has_merged_work and intervals.is_being_measured(member, state, settings):
         return False  # its first upload may take longer than the whole run
     if not are_steps_credible(member.step, state.now_s - member.began_s, state.usual_step.took_s):
         return False
@@ -74,9 +82,10 @@ def _is_expected(
 
 
 def _unmerged_in(fragment: Fragment, state: MethodState, run: RunSettings, member: Member) -> float:
-    """A learner's unmerged work in one fragment, with the steps that it can't take back."""
-    calls = fragment.calls[-MISSED_CALLS:]
-    if not member.step or (len(calls) == MISSED_CALLS and calls[0][1] > member.merged_s):
+    """A learner's unmerged work in one fragment, including the steps that it has only begun."""
+    call_times_s = [at_s for _, at_s in fragment.calls[-MISSED_CALLS:]]
+    has_missed_calls = len(call_times_s) == MISSED_CALLS and call_times_s[0] > member.merged_s
+    if not member.step or has_missed_calls:
         return 0.0
     last_step, num_ahead = member.step, member.said.steps_ahead
     if member.state == LEFT:
@@ -84,13 +93,23 @@ def _unmerged_in(fragment: Fragment, state: MethodState, run: RunSettings, membe
     num_steps = max(0, last_step - settled_step(member, fragment))
     if run.unit == "steps":
         return num_steps + num_ahead
-    worth = state.tokens_per_step(member.name)
+    tokens_ahead = num_ahead * state.tokens_per_step(member.name)
+    return _tokens_in_last_steps(fragment, state, member, num_steps) + tokens_ahead
+
+
+def _tokens_in_last_steps(
+    fragment: Fragment, state: MethodState, member: Member, num_steps: int
+) -> float:
+    """Estimate the tokens in `num_steps` of a learner's unmerged steps.
+
+    Steps differ in their tokens, so this uses the average since the learner's last merge. That span
+    may be longer than `num_steps`, because it includes steps that were dropped.
+    """
     if not num_steps:
-        return num_ahead * worth
-    # Steps differ in their tokens, so count the real ones. Some of the steps may have been dropped.
-    all_steps = max(num_steps, member.step - member.through_steps.get(fragment.number, 0))
+        return 0.0
+    steps_since_merge = max(num_steps, member.step - member.through_steps.get(fragment.number, 0))
     claimed = member.tokens - member.through[fragment.number]
-    tokens = credible_tokens(claimed, all_steps, state.usual_step.tokens)
-    if not member.step_tokens:  # none of its claims has been checked by a merge
-        tokens = min(tokens, round(worth * all_steps))
-    return tokens * num_steps / all_steps + num_ahead * worth
+    tokens = credible_tokens(claimed, steps_since_merge, state.usual_step.tokens)
+    if not member.step_tokens:  # no merge has confirmed its tokens per step yet
+        tokens = min(tokens, round(state.tokens_per_step(member.name) * steps_since_merge))
+    return tokens * num_steps / steps_since_merge

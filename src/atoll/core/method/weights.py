@@ -1,25 +1,26 @@
-"""Whether a pseudo-gradient is plausible, how much it weighs, and how it is scaled.
+"""Computes a pseudo-gradient's weight and scale in a merge, and rejects implausible token counts.
 
-**Plausible**: `why_implausible` returns the reason for rejecting a pseudo-gradient, if there is
-one.
+A merge is a weighted average of the learners' pseudo-gradients (the changes that their training has
+made). The *weight* sets each learner's part in that average. The *scale* is an extra factor of at
+most 1, which makes the resulting update smaller.
 
-**Weight** = tokens * (tokens / steps), for at most a sync interval, as in the paper: how much was
-trained, times the size of a batch, because larger batches are less noisy. An example with H = 24
-and 2,000 tokens per step: a took 24 steps, and b, which is half as fast, took 12. So a weighs twice
-as much as b, and the merge takes 2/3 of what a changed and 1/3 of what b changed.
+**Weight** = steps * (tokens per step)^2, with the steps capped at one sync interval. As in the
+paper, that is how much was trained, times the batch size, because larger batches are less noisy. An
+example with H = 24 and equal batches: a took 24 steps, and b, which is half as fast, took 12. So
+the merge takes 2/3 of what a changed and 1/3 of what b changed.
 
-**Scale.** Say that c is as fast as a, but missed this round. Under `unmerged = "carry"` its work
-goes into a later round. If a and b got the full weight now, c's share would be applied twice: once
-now, through their work, and again when c's work arrives. So the merge is scaled by its share of the
-total weight, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
+The scale is below 1 in three cases:
 
-**After a long outage** of the syncer, the learners are far from the last version. The outer step
-amplifies the work that it merges by 1.3 to 1.5. That is good for a few steps of work, but could
-ruin the model after thousands. So work that spans many rounds is scaled down, but never below a
-quarter.
-
-**Under `drop`** work that misses a round is lost, so nothing can count twice. Work that spans more
-than H steps is scaled by H / steps. With `receipt = "keep"` the learner keeps the rest.
+1. **A learner missed the round.** Say that c is as fast as a, but is late. Its work is carried into
+   a later round. If a and b got the full weight now, c's share would be applied twice: once now,
+   through their work, and again when c's work arrives. So the merge is scaled by its share of the
+   total weight, here (2 + 1) / (2 + 1 + 2) = 3/5 (`with_room_left`).
+2. **The syncer was down for long**, so the learners are far from the last version. The outer
+   optimizer amplifies the merged work by 1.3 to 1.5. That is good for a few steps of work, but
+   could ruin the model after thousands. So work that spans more than `MANY_ROUNDS` is scaled down
+   (`term_of`).
+3. **The run uses `unmerged = "drop"`**, as the paper does, so work that misses a round is lost
+   instead of carried. Then work that spans more than H steps is scaled by H / steps (`scale_of`).
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ short to cause any scaling, and an outage of 24 rounds reaches `MIN_SHARE`. That
 measured (docs/decisions/rounds.md).
 """
 MIN_SHARE = 0.25
-"""The lower limit for that scaling. Under "drop", `scale_of` may scale work down further."""
+"""The lowest scale that work gets for spanning many rounds."""
 BEYOND_TIME_S = 30 * 86400.0
-"""No step or download takes this long. Longer times are refused."""
+"""No step or download takes this long. A report with a longer time is refused."""
 MIN_STEP_S = 1e-9
 """No step is faster. Below this, the tokens per second of a few learners could overflow a float."""
 MAX_PSEUDO_GRADIENTS = 16
@@ -55,19 +56,22 @@ UNUSUAL = 64
 """How many times larger or faster than usual a learner's steps may be. This allows for eight GPUs
 versus one, or long texts versus short ones. Beyond that, the learner must have miscounted.
 """
-UNDOUBTED_STEPS = 1000
+ALWAYS_CREDIBLE_STEPS = 1000
 """A learner may always claim this many steps, because a small model takes them in seconds."""
 
 
 class UsualStep(NamedTuple):
-    """The median step of the trusted learners; 0 while that is unknown."""
+    """The median tokens and duration of a step at the trusted learners; 0 while unknown."""
 
     tokens: float = 0.0
     took_s: float = 0.0
 
 
 def usual_step(live: list[Member]) -> UsualStep:
-    """Only live learners count, so a miscount is forgotten once that learner is restarted."""
+    """The median step of those live learners that have had work merged.
+
+    Using only live learners means that a miscount is forgotten once that learner is restarted.
+    """
     merged = [member for member in live if member.step_tokens > 0]
     return UsualStep(
         tokens=median([member.step_tokens for member in merged]),
@@ -82,9 +86,9 @@ def credible_tokens(tokens: int, steps: int, usual_tokens: float) -> int:
     return round(usual) if is_implausible else tokens
 
 
-def are_steps_credible(steps: int, there_s: float, usual_s: float) -> bool:
-    """Whether a life that has lasted `there_s` can have taken this many steps."""
-    return usual_s <= 0 or steps <= UNDOUBTED_STEPS + UNUSUAL * there_s / usual_s
+def are_steps_credible(steps: int, elapsed_s: float, usual_s: float) -> bool:
+    """Whether a learner can have taken `steps` in `elapsed_s`, if a usual step takes `usual_s`."""
+    return usual_s <= 0 or steps <= ALWAYS_CREDIBLE_STEPS + UNUSUAL * elapsed_s / usual_s
 
 
 def why_implausible(
@@ -96,23 +100,21 @@ def why_implausible(
     to `step` would end the run early, and drown out the other learners.
 
     Say that the others train on 2,000 tokens per step, in 0.5 s. Then a pseudo-gradient of 24 steps
-    may claim 64 * 2,000 * 24 = 3 million tokens, and a life that began 10 s ago may claim 1,000 +
-    64 * 10 / 0.5 = 2,280 steps.
+    may claim 64 * 2,000 * 24 = 3 million tokens, and a learner that joined 10 s ago may claim
+    1,000 + 64 * 10 / 0.5 = 2,280 steps.
     """
-    if (
-        credible_tokens(pseudo_gradient.tokens, pseudo_gradient.steps, usual.tokens)
-        < pseudo_gradient.tokens
-    ):
+    tokens, steps = pseudo_gradient.tokens, pseudo_gradient.steps
+    if credible_tokens(tokens, steps, usual.tokens) < tokens:
         text = (
-            f"it claims {pseudo_gradient.tokens / pseudo_gradient.steps:,.0f} tokens per step, "
+            f"it claims {tokens / steps:,.0f} tokens per step, "
             f"but {usual.tokens:,.0f} is typical in this run: pass step() this step's token "
             "count, not a running total"
         )
         return Reason(MISCOUNTED, text)
-    there_s = now_s - member.began_s
-    if not are_steps_credible(pseudo_gradient.at_step, there_s, usual.took_s):
+    elapsed_s = now_s - member.began_s
+    if not are_steps_credible(pseudo_gradient.at_step, elapsed_s, usual.took_s):
         text = (
-            f"it claims {pseudo_gradient.at_step:,} steps in {there_s:,.0f} s, but a step takes "
+            f"it claims {pseudo_gradient.at_step:,} steps in {elapsed_s:,.0f} s, but a step takes "
             f"{usual.took_s:.3g} s in this run: call step() once after each optimizer step"
         )
         return Reason(MISCOUNTED, text)
@@ -122,35 +124,37 @@ def why_implausible(
 def term_of(
     pseudo_gradient: PseudoGradient, version: int, settings: ProtocolSettings, needed_steps: int = 0
 ) -> MergeTerm:
-    """What a pseudo-gradient contributes to the merge after `version`."""
+    """A pseudo-gradient with its weight and scale, for a fragment that is at `version`.
+
+    `needed_steps` is the sync interval that the links need, if that is longer than H.
+    """
     assert pseudo_gradient.steps > 0 and pseudo_gradient.tokens > 0
     sync_interval = settings.interval_steps(version, needed_steps)
-    weight = weight_of(
-        min(pseudo_gradient.steps, sync_interval), pseudo_gradient.tokens / pseudo_gradient.steps
-    )
-    share = min(1.0, max(MIN_SHARE, MANY_ROUNDS * sync_interval / pseudo_gradient.steps))
-    return MergeTerm(
-        pseudo_gradient, weight, min(share, scale_of(pseudo_gradient, version, settings))
-    )
+    steps = pseudo_gradient.steps
+    weight = weight_of(min(steps, sync_interval), pseudo_gradient.tokens / steps)
+    outage_scale = min(1.0, max(MIN_SHARE, MANY_ROUNDS * sync_interval / steps))
+    scale = min(outage_scale, scale_of(pseudo_gradient, version, settings))
+    return MergeTerm(pseudo_gradient, weight, scale)
 
 
 def weight_of(steps: float, tokens_per_step: float) -> float:
-    """The weight of these steps."""
+    """The weight of some training: its tokens, times its batch size in tokens."""
     return steps * tokens_per_step * tokens_per_step
 
 
 def with_room_left(terms: list[MergeTerm], weight_to_come: float) -> tuple[MergeTerm, ...]:
-    """Scale them by their share of the total weight, which includes work still to come.
+    """Scale down a merge's terms, to leave room for the work of learners that missed the round.
 
-    Guests count on neither side. Otherwise they could scale down the others' work by staying away.
+    `weight_to_come` is the weight of that work. Guests (untrusted learners) count on neither side,
+    or they could scale down the others' work by staying away.
     """
-    inside = math.fsum(term.weight for term in terms if not term.is_guest)
-    share = inside / (inside + weight_to_come)
+    trusted_weight = math.fsum(term.weight for term in terms if not term.is_guest)
+    share = trusted_weight / (trusted_weight + weight_to_come)
     return tuple(replace(term, scale=term.scale * share) for term in terms)
 
 
 def scale_of(pseudo_gradient: PseudoGradient, version: int, settings: ProtocolSettings) -> float:
-    """The factor for a pseudo-gradient's work in the merge after `version`."""
+    """The scale that `unmerged = "drop"` gives to work of more than H steps; otherwise 1."""
     if settings.unmerged == "carry":
         return 1.0
     return min(1.0, settings.interval_steps(version) / pseudo_gradient.steps)

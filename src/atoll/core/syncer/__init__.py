@@ -1,1 +1,10 @@
-"""The syncer's decisions. `core.py` follows one round, and names the other files."""
+"""The syncer's core: a state machine that makes all of the syncer's decisions, without any I/O.
+
+    core.py     `SyncerCore`, which dispatches events. It walks through one round: start there
+    state.py    the core's whole state, as stored in a snapshot
+    status.py   the run's progress and what it is waiting for, for display
+    causes.py   why a run is degraded, for display
+
+The rules themselves are in `core/method/` (rounds and merges) and `core/workload/` (the user's
+job).
+"""

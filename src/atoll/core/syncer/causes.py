@@ -1,7 +1,11 @@
-"""Why a run is degraded, and what to do about it.
+"""Works out why a run is degraded, and which sites are affected. It changes no state.
 
-The logs, `atoll watch`, `--json` and the run's page all show these sentences. To add a cause, add a
-sentence to `core/troubles.py`, and a line to `causes_of` that finds its sites.
+A *cause* is one kind of trouble, such as a missing site or a link that is too slow. Each has a code
+and a sentence with advice in `core/troubles.py`. `syncer/status.py` adds the result of `causes_of`
+to the run's status, which the logs, `atoll watch` and the dashboard show.
+
+To add a cause, add its sentence to `core/troubles.py`, and a line to `_sites_by_cause` that finds
+the affected sites.
 """
 
 from __future__ import annotations
@@ -36,6 +40,10 @@ RECONNECTS_S = 10.0
 restarts.
 """
 LONGEST_WHY = 200
+"""Text from a learner is truncated to this length."""
+
+AffectedSites = Mapping[str, str] | Sequence[str]
+"""The names of the sites that a cause affects. A mapping also has a description of each site."""
 
 
 def causes_of(
@@ -44,19 +52,17 @@ def causes_of(
     now_s: float,
     clock: Callable[[float], str],
 ) -> dict[str, Any]:
-    """The part of the status that says what is wrong.
+    """The part of the run's status that says what is wrong.
 
-    `blamed`: sites whose work has recently been unusable, and why. `clock` turns the core's time
-    into the time of day.
+    `blamed` has the sites whose work has recently been unusable, with the reasons. `clock` formats
+    a time of the core as a time of day. The result has these keys:
+
+        degraded            one line of text for each cause, most important first
+        degraded_problems   the same causes, encoded for programs
+        troubles            for each affected site, the sentence of its most important cause
+        missing             the names of the missing sites
+        expected            how many sites are present or missing
     """
-    members = state.roster.everybody()
-    connected = [member.name for member in members if member.connected]
-    # If a site is connected, its model has since been fixed, so drop that complaint.
-    blamed = {
-        name: why
-        for name, why in sorted(blamed.items())
-        if why.code != ANOTHER_MODEL or name not in connected
-    }
     with_newer_copy = _refused_lately(state.from_newer_copy, now_s)
     if not state.has_trusted(with_newer_copy):
         with_newer_copy = []  # a guest may be lying. An honest one is reported as missing instead
@@ -66,17 +72,50 @@ def causes_of(
         for name, absence in gone.items()
         if name not in with_newer_copy
     }
+    sites_by_cause = _sites_by_cause(state, blamed, with_newer_copy, missing, now_s)
+    causes = [(code, sites) for code, sites in sites_by_cause.items() if sites]
+    troubles: dict[str, str] = {}
+    for code, sites in causes:
+        for name in sites:
+            only_this_site = {name: sites[name]} if isinstance(sites, Mapping) else [name]
+            troubles.setdefault(name, sentence(code, only_this_site))
+    return {
+        "degraded": "\n".join(sentence(code, sites) for code, sites in causes),
+        "degraded_problems": [problems.encode(problem_at(*cause)) for cause in causes],
+        "troubles": troubles,
+        "missing": list(missing),
+        "expected": len({*gone, *(member.name for member in state.roster.everybody())}),
+    }
+
+
+def _sites_by_cause(
+    state: SyncerState,
+    blamed: Mapping[str, Reason],
+    with_newer_copy: list[str],
+    missing: dict[str, str],
+    now_s: float,
+) -> dict[str, AffectedSites]:
+    """Every cause with the sites that it affects, which may be none. Most important first."""
+    members = state.roster.everybody()
+    connected = [member.name for member in members if member.connected]
+    # A site that was refused for having another model, but is connected now, has been fixed.
+    blamed = {
+        name: why
+        for name, why in sorted(blamed.items())
+        if why.code != ANOTHER_MODEL or name not in connected
+    }
     too_slow = shown_links(state.interval.too_slow)
     unsent = [member.name for member in members if UNSENT in member.said.troubles]
     lossy = [member.name for member in members if LOSSY in member.said.troubles]
+    # Only report unmerged work for sites where no more specific cause explains it.
     explained = {*too_slow, *unsent, *lossy}
     unmerged = _blamed_for(UNMERGED, blamed)
-    is_sent_away = bool(state.stopped_why) or state.phase == SUSPENDED
-    has_finished = any(site.has_finished for site in state.workload.sites.values())
-    is_anybody_left = not is_sent_away and (
-        has_finished or any(each.state != AWAY for each in members)
-    )
-    sites_by_cause: dict[str, Mapping[str, str] | Sequence[str]] = {  # most important first
+    # Sites that the syncer has told to exit aren't reported as missing.
+    were_told_to_exit = bool(state.stopped_why) or state.phase == SUSPENDED
+    is_any_here = any(member.state != AWAY for member in members)
+    has_any_finished = any(site.has_finished for site in state.workload.sites.values())
+    are_all_missing = not is_any_here and not has_any_finished
+    return {
         OLD_COPY: with_newer_copy,
         DISPUTED: _refused_lately(state.rivals, now_s),
         OUTLIER: [name for name, why in blamed.items() if why.code == OUTLIER],
@@ -85,26 +124,13 @@ def causes_of(
         UNSENT: unsent,
         LOSSY: lossy,
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
-        UNMERGED: {name: share for name, share in unmerged.items() if name not in explained},
-        MISSING: missing if is_anybody_left else {},
-        ALL_MISSING: {} if is_anybody_left or is_sent_away else missing,
-    }
-    causes = [(code, sites) for code, sites in sites_by_cause.items() if sites]
-    troubles: dict[str, str] = {}  # each site's most important cause
-    for code, sites in causes:
-        for name in sites:
-            site = {name: sites[name]} if isinstance(sites, Mapping) else [name]
-            troubles.setdefault(name, sentence(code, site))
-    return {
-        "degraded": "\n".join(sentence(code, sites) for code, sites in causes),
-        "degraded_problems": [problems.encode(problem_at(*cause)) for cause in causes],
-        "troubles": troubles,
-        "missing": list(missing),
-        "expected": len({*gone, *(member.name for member in members)}),
+        UNMERGED: {name: text for name, text in unmerged.items() if name not in explained},
+        ALL_MISSING if are_all_missing else MISSING: {} if were_told_to_exit else missing,
     }
 
 
 def _refused_lately(rivals: Mapping[str, Rival], now_s: float) -> list[str]:
+    """The site names under which a process has recently been refused."""
     return [name for name, rival in rivals.items() if now_s <= rival.refused_s + RIVALRY_S]
 
 

@@ -1,12 +1,15 @@
-"""SyncerCore: all decisions of the syncer. If you are new to the core, start here.
+"""`SyncerCore` makes all of the syncer's decisions. If you are new to the core, start here.
+
+The core has no sockets, clock or tensors. A *driver* (`syncer/driver.py`, or the simulator) passes
+it events and the time, and carries out the effects that it returns:
 
     event -> handle(now_s, event) -> effects        one timer at next_deadline_s()
 
-Each learner trains its own copy of the model, and the syncer holds the shared one. The model is
-split into fragments, which are merged one at a time. Example: fragment 3 is at version 7, H = 8,
-and learners a and b take one step per second. Both have taken 8 steps since the last call of this
-fragment.
-
+Each learner trains its own copy of the model, and the syncer owns the shared one. The model is
+split into fragments, which are merged separately. Every H steps, the syncer *calls* a fragment: it
+asks the learners for their *pseudo-gradients*, the changes that their training has made to it.
+Example: fragment 3 is at version 7, H = 8, and learners a and b take one step per second. Both have
+taken 8 steps since the last call of this fragment.
      0.0 s  a reports step 40, so fragment 3 is due             `Reports.handle`, `Schedule.pick`
             call a and b: "copy fragment 3"                     `Rounds._call`, `_send_news`
      1.8 s  a's pseudo-gradient 17 arrives. Wait for b          `_arrived`, `Rounds.arrived`
@@ -22,15 +25,15 @@ this round from a's side.
 its data, its length and its learning rate. This file only joins them, and passes each event on.
 `method/interface.py` is all that one half knows of the other.
 
-**Save first, then announce.** This applies to everything that others rely on: a version, a new
-life, a lease, a phase. Otherwise a syncer that is killed and restarted could publish a version 8
-that differs from the one that learners have installed. `Journal` saves everything except
-versions, which the driver writes when it carries out `Merge`. After a crash the driver restores the
-last snapshot, feeds in every later record as `RecordRecovered` or `MergeRecovered`, and then
-`Restarted`.
+**Save first, then announce.** This applies to everything that learners rely on: a new version, a
+learner's admission, an assignment of data, a new phase. Otherwise a syncer that is killed and
+restarted could publish a version 8 that differs from the one that learners have installed. The
+driver saves a version when it carries out `Merge`, and `Journal` saves the rest as *records*. After
+a crash, the driver restores the last snapshot, feeds in every later log entry as `RecordRecovered`
+or `MergeRecovered`, and then sends `Restarted`.
 
 **An event is either applied in full, or is refused and changes nothing.** So all checks come first.
-Even a refused pseudo-gradient shows that its learner is alive, though.
+The exception is that even a refused pseudo-gradient shows that its learner is alive.
 """
 
 from __future__ import annotations
@@ -92,8 +95,8 @@ class SyncerCore:
         self._out.begin()
         self._dispatch(event)
         # While the log is being replayed, no learner is connected and the state is out of date.
-        is_reading_back = isinstance(event, ev.RecordRecovered | ev.MergeRecovered)
-        if not self._out.refused and not is_reading_back:
+        is_replaying = isinstance(event, ev.RecordRecovered | ev.MergeRecovered)
+        if not self._out.refused and not is_replaying:
             self._phases.advance()
             self._send_news()
         return self._out.effects
@@ -120,7 +123,7 @@ class SyncerCore:
         """
         state = self.snapshot()
         for fragment in state.fragments:
-            fragment.give_up()
+            fragment.discard_volatile()
         return state
 
     @classmethod
@@ -131,7 +134,7 @@ class SyncerCore:
         return cls(settings, run, state=copy.deepcopy(state))
 
     def status(self) -> CoreStatus:
-        """The run's human-readable status."""
+        """The run's progress and what it is waiting for, for display."""
         return status_of(self.state, self.settings, self.run)
 
     # ------------------------------------------------------------ every event
@@ -144,13 +147,13 @@ class SyncerCore:
                 self._arrived(event)
             case ev.OutOfMemory():
                 self._rounds.make_room()
-                self._settle()
+                self._release_settled()
             case ev.Merged():
                 self._rounds.merged(event)
-                self._settle()
+                self._release_settled()
             case ev.MergeFailed():
                 self._rounds.merge_failed(event)
-                self._settle()
+                self._release_settled()
             case ev.Invited():
                 self._members.invited(event)
             case ev.Disconnected():
@@ -181,22 +184,22 @@ class SyncerCore:
                 assert_never(event)
 
     def _send_news(self) -> None:
-        """Send news to all learners that this event concerns."""
-        state, has_told = self.state, False
+        """Send a `News` message to each connected learner that the current event concerns."""
+        state, has_sent = self.state, False
         for name in sorted(self._out.to_notify):
             member = state.roster.present(name)
             if member is not None and member.connected:
                 news = news_for(state, self.settings, self._workload, member)
                 self._out.add(fx.Send(news, NEWS))
                 member.told, member.told_s = state.number, state.now_s
-                has_told = True
-        if has_told:
+                has_sent = True
+        if has_sent:
             state.number += 1
 
     # ------------------------------------------------------------ what the driver did
 
     def _arrived(self, event: ev.Arrived) -> None:
-        """A pseudo-gradient has arrived, perhaps after its learner left."""
+        """Pass an uploaded pseudo-gradient to the rounds. Its learner may have left meanwhile."""
         pseudo_gradient = event.pseudo_gradient
         member = self.state.roster.members.get(pseudo_gradient.id.learner)
         if member is None or self.state.fragment(pseudo_gradient.fragment) is None:
@@ -207,16 +210,17 @@ class SyncerCore:
             member.heard_s = self.state.now_s
         self._rounds.arrived(pseudo_gradient, event.defect, member)
 
-    def _settle(self) -> None:
-        """Pseudo-gradients have been merged or dropped."""
+    def _release_settled(self) -> None:
+        """Release the data and the departed learners whose work has just been merged or dropped."""
         if not self._out.refused:
             self._members.release_settled()
 
     def _persisted(self, event: ev.Persisted) -> None:
-        record = self.state.pending.pop(event.number, None)  # None if nobody waited for it
-        if record is None:
+        """Apply a record that has reached the disk, and announce it."""
+        record = self.state.pending.pop(event.number, None)
+        if record is None:  # it was written with `wait=False`, and is already applied
             return
-        if record.kind == "incarnation":  # the old life must end before this is applied
+        if record.kind == "incarnation":  # a learner joins, and may first have to replace another
             self._members.begin_life(record)
             return
         self._out.apply(record.kind, record.fields)
@@ -230,6 +234,7 @@ class SyncerCore:
             self._out.notify([record.fields["learner"]])
 
     def _restarted(self, event: ev.Restarted) -> None:
+        """Resume the run, after the snapshot and the log have been read."""
         state = self.state
         assert event.epoch > state.epoch, "a takeover has a higher epoch"
         state.epoch = event.epoch
@@ -244,6 +249,7 @@ class SyncerCore:
         self._out.note("restarted", text)
 
     def _tick(self) -> None:
+        """Handle everything whose deadline has passed."""
         state = self.state
         for member in state.roster.expire(state.now_s, self.settings):
             if member.state == AWAY:

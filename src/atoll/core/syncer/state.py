@@ -1,4 +1,8 @@
-"""The whole state of the syncer's core, as a snapshot contains it."""
+"""Defines, creates and checks the whole state of the syncer's core, which snapshots store.
+
+The state has two parts: the *method's* (rounds, learners and the phase, in `core/method/`) and the
+*workload's* (the user's data, length and learning rate, in `core/workload/`).
+"""
 
 from __future__ import annotations
 
@@ -13,39 +17,41 @@ from atoll.core.workload.state import WorkloadState
 
 @dataclass(slots=True)
 class SyncerState(MethodState):
-    """The method's state with the workload's. The method only knows it as a `MethodState`."""
+    """The method's state plus the workload's. Code in `core/method/` sees only the base class."""
 
     workload: WorkloadState = field(default_factory=WorkloadState)
 
     def __post_init__(self) -> None:
-        self.workload.view = self
+        self.workload.view = self  # the workload reads the method's state through this
 
 
 def new_state(settings: ProtocolSettings, run: RunSettings, epoch: int = 1) -> SyncerState:
     """The state of a new run."""
     fragments = [Fragment(number) for number in range(settings.P)]
-    workload = WorkloadState(_book_of(run))
+    workload = WorkloadState(_new_lease_book(run))
     return SyncerState(epoch, fragments, Schedule.of(settings), workload=workload)
 
 
-def _book_of(run: RunSettings) -> LeaseBook:
+def _new_lease_book(run: RunSettings) -> LeaseBook:
+    """An empty record of which site reads which part of the shared data (streams or samples)."""
     if run.num_streams:
         return LeaseBook(run.num_streams, 1)
     return LeaseBook(run.dataset_items, run.lease_items)
 
 
 def check_restored(settings: ProtocolSettings, run: RunSettings, state: SyncerState) -> None:
-    """Refuse to resume a run if P or the data settings have changed."""
-    wanted = _book_of(run)
+    """Raise SettingsError if P or the data settings differ from those in a restored state."""
+    wanted = _new_lease_book(run)
     leases = state.workload.leases
-    book = LeaseBook() if leases.data else leases  # only what a run file has set
-    for name, now, kept in (
+    # If `leases.data` is set, the sizes came from a site's dataset and not from the settings.
+    book = LeaseBook() if leases.data else leases
+    for name, configured, saved in (
         ("P", settings.P, len(state.fragments)),
         ("num_streams" if run.num_streams else "dataset_items", wanted.items, book.items),
         ("lease_items", wanted.size, book.size),
     ):
-        if now != kept:
+        if configured != saved:
             raise SettingsError(
-                f"{name} = {now}, but this run started with {kept}: "
-                f"set it back to {kept}, or start a new run"
+                f"{name} = {configured}, but this run started with {saved}: "
+                f"set it back to {saved}, or start a new run"
             )

@@ -1,4 +1,12 @@
-"""A run's human-readable status: figures, and what it is waiting for."""
+"""Describes a run for people: its progress, its sites, and what it is waiting for.
+
+`status_of` turns the syncer core's state into a dictionary of plain values. `syncer/status.py` adds
+what only the running syncer knows, and the result is what `atoll watch` and the dashboard show. The
+keys appear in `atoll watch --json`, so they must not change.
+
+Nothing here changes the state, and no decision of the syncer depends on it. A *problem* is a typed
+form of a message, which each client can word for its own user (`core/problems.py`).
+"""
 
 from __future__ import annotations
 
@@ -26,111 +34,125 @@ class CoreStatus(TypedDict, total=False):
 
     run: str
     epoch: int
+    """How often a syncer has been started for this run."""
     phase: str
     why: str
     """Why the run is ending, or has ended."""
     outcome: Outcome | None
     """Set once the run has ended, or is suspended (`verdict.py`)."""
     length: ledger.LengthKind
-    """How well the run's length is known. If it isn't, the shares of it below mean nothing."""
+    """How well the run's length is known. If it is unknown, the shares of it below mean nothing."""
     is_work_divided: bool
-    """Whether the sites have shared one machine's work, so that their time can be compared."""
+    """Whether the sites split one machine's job between them, so that a speedup is meaningful."""
     waiting_problem: str
     """The problem that `waiting` describes (`problems.encode`); empty if there is none."""
     stopped_problem: str
     """The problem that `stopped_why` describes, encoded in the same way."""
     stopped_why: str
-    """Why all sites were stopped at its start."""
+    """Why all sites were stopped at the run's start; empty if they weren't."""
     waiting: str
+    """What the run is waiting for; empty if it is training normally."""
     pause: str
+    """Why nothing is merged right now, if that will resolve by itself."""
     remark: str
+    """The most important note to show about a healthy run; empty if there is none."""
     has_whole_loops: bool
-    """Whether the run ends with its loops, which can only start from their beginning."""
+    """Whether the run ends when the sites' own loops end. Such loops can't start in the middle."""
     listed: list[str]
-    """The sites that `atoll up` has started last."""
+    """The sites that `atoll up` has most recently started."""
     finished: list[str]
+    """The sites whose training loops have ended."""
     given_up: list[str]
-    """The sites whose loops have ended, and those whose commands have failed for good."""
+    """The sites whose commands have failed for good."""
     registered: int
+    """How many sites have joined and not left. Each is `live`, `busy` or `away`."""
     live: int
     busy: int
     away: int
     trained: int
+    """The tokens that the sites have trained. `merged` counts those in the shared model."""
     merged: int
     budget: int
+    """The value of `merged` at which the run is expected to end."""
     merged_steps: int
     budget_steps: int
+    """The run's length in steps of the user's config, of which `merged_steps` are merged. Both are
+    0 if the length is in tokens.
+    """
     share_merged: float
-    """Of all that was trained. The rest is on its way, was lost, or ran too far ahead."""
+    """The merged fraction of all trained work. The rest is on its way, lost, or too far ahead."""
     share_trained: float
-    """From 0 to 1, with work that isn't merged yet."""
+    """The fraction of the run's length that is trained, including work that isn't merged yet."""
     share_in_model: float
-    """The same without that work."""
+    """The fraction of the run's length that is merged."""
     left_tokens: float
+    """An estimate of the tokens that remain to be trained."""
     share_done: float
-    """How far the run has come, for one that continues it. See `RunSettings.done_before`."""
+    """The fraction that a run which continues this one may skip (`RunSettings.done_before`)."""
     sync_interval: int
     """The most steps that a recent round has had; at least H."""
     sync_interval_why: str
     """Why rounds are longer than H, or have fewer bits; empty if they are as usual."""
     counting: str
-    """Whether work counts by tokens or by shares, and why."""
+    """A sentence that says whether work is weighted by tokens or by fixed shares, and why."""
     by_shares: bool
+    """Whether each site's data gets a fixed share of the model (`workload/shares.py`)."""
     bad_fit: str
     """See `shares.bad_fit`."""
     changes: list[str]
     """What Atoll changes in the sites' training (`core/workload/changes.py`)."""
     findings: list[str]
-    """What the models have received (`workload/batch_check.py`)."""
+    """What was found by checking the batches that the models get (`workload/batch_check.py`)."""
     outlook: list[str]
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     site_warnings: list[str]
-    """For loops that won't run to their end, and for very long evaluations."""
+    """Warnings about loops that won't run to their end, and about very long evaluations."""
     seen: dict[str, shares.Seen]
     shares_left_s: float | None
     """See `shares.left_s`."""
     leases_held: int
+    """How many assignments of shared data (*leases*) the sites have at present."""
     repeated_items: int
+    """How many samples were handed out again after a site had begun to train on them."""
     data_pass: int
+    """How many epochs over the shared data have been handed out."""
 
 
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
-    """What a person or a status page wants to know, as plain values."""
-    roster, book, trained = (
-        state.roster,
-        state.workload.leases,
-        batch_check.trained_tokens(state.workload),
-    )
-    interval_why = intervals.explained(state.interval, settings.H)
+    """The run's status, as plain values that can be encoded as JSON."""
+    roster, book = state.roster, state.workload.leases
+    trained = batch_check.trained_tokens(state.workload)
+    interval_why = intervals.explanation(state.interval, settings.H)
     bad_fit = shares.bad_fit(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     if state.stopped_why:
         waiting = problems.decode(state.stopped_problem) or problems.SameForAll(state.stopped_why)
     remark = (  # the most important one
         pause
-        or _away(state)
+        or _away_remark(state)
         or state.workload.disagreement()
-        or _too_few(state, settings, run)
-        or _downloading(state)
+        or _too_few_remark(state, settings, run)
+        or _downloading_remark(state)
         or bad_fit
         or shares.slowed_by(state.workload, settings, run)
         or interval_why
     )
-    found, skipped = ledger.count(state.workload, settings, run), state.workload.length.skipped(run)
-    # Work beyond the length is shown too, unless it is another dataset's that is missing.
-    spent = skipped + (found.merged if found.datasets else found.whole.merged)
-    length = skipped + found.whole.due + found.unseen_due
-    final_tokens = _final_tokens(state, run, found)
-    share_trained = progress.shown(state.workload, run, found)
-    late = [loops.warning_for(state.workload, run, member) for member in state.trusted()]
+    count, skipped = ledger.count(state.workload, settings, run), state.workload.length.skipped(run)
+    # The merged steps may exceed the run's length. But with several datasets, a surplus of one must
+    # not hide that another is behind.
+    merged_amount = skipped + (count.merged if count.datasets else count.whole.merged)
+    length = skipped + count.whole.due + count.unseen_due
+    final_tokens = _final_tokens(state, run, count)
+    share_trained = progress.shown(state.workload, run, count)
+    loop_warnings = [loops.warning_for(state.workload, run, member) for member in state.trusted()]
     return {
         "run": run.run,
         "epoch": state.epoch,
         "phase": state.phase,
         "why": state.why,
         "outcome": state.outcome,
-        "length": found.length,
-        "is_work_divided": _is_work_divided(state, run, found),
+        "length": count.length,
+        "is_work_divided": _is_work_divided(state, run, count),
         "stopped_why": state.stopped_why,
         "stopped_problem": state.stopped_problem,
         "waiting": explain(waiting, BY_HAND) if waiting else "",
@@ -150,22 +172,22 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "trained": trained,
         "merged": state.merged,
         "budget": final_tokens,
-        "merged_steps": _in_steps(state, run, spent),
+        "merged_steps": _in_steps(state, run, merged_amount),
         "budget_steps": _in_steps(state, run, length),
         "share_merged": min(
             1.0, shares.share_counted(state.workload) * state.merged / max(1, trained)
         ),
         "share_trained": share_trained,
-        "share_in_model": min(1.0, (skipped + found.merged) / length) if length else 0.0,
+        "share_in_model": min(1.0, (skipped + count.merged) / length) if length else 0.0,
         "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
-        "share_done": _share_done(state, run, found),
+        "share_done": _share_done(state, run, count),
         "counting": shares.choice(state.workload, run),
         "by_shares": shares.are_in_force(state.workload, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": batch_check.findings(state.workload),
         "outlook": extent.remarks(state.workload, settings, run),
-        "site_warnings": [*filter(None, late), *stalls.long_pauses(state, run)],
+        "site_warnings": [*filter(None, loop_warnings), *stalls.long_pauses(state, run)],
         "seen": shares.seen(state.workload, settings, run),
         "shares_left_s": shares.left_s(state.workload, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
@@ -175,11 +197,12 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
 
 
 def _in_steps(state: SyncerState, run: RunSettings, amount: float) -> int:
-    """An amount of the length as steps of the config; 0 if the length is in tokens."""
+    """Convert an amount of the run's length to steps of the user's config; 0 for a token budget."""
     return 0 if run.budget_tokens else state.workload.length.in_config_steps(round(amount), run)
 
 
 def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
+    """Lines that describe what Atoll has changed in the trusted sites' training."""
     members = state.trusted()
     num_sites = max(settings.M, len(members))
     sites = {
@@ -197,45 +220,48 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
 def _pause_or_wait(
     state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> tuple[str, problems.Problem | None]:
-    """Why nothing is merged: a pause that ends by itself, or else what the run is waiting for."""
-    pause = _pause(state, settings)
+    """The status's `pause` and `waiting`: why nothing is merged. At most one of them is set."""
+    pause = _evaluation_pause(state, settings)
     if pause:
         return pause, None
     if state.phase == SUSPENDED:
         return "", problems.SiteSuspended(state.why)
-    waiting = _why_stalled(state, settings, run) or _why_idle(state, settings, run)
-    if not waiting and intervals.is_paused(state):
+    waiting = _why_no_progress(state, settings, run) or _why_idle(state, settings, run)
+    if not waiting and intervals.are_calls_paused(state):
         who = enumerated(state.measuring)
         return f"merging pauses until the link of {who} has been measured", None
     return "", waiting
 
 
-def _is_work_divided(state: SyncerState, run: RunSettings, found: ledger.Count) -> bool:
+def _is_work_divided(state: SyncerState, run: RunSettings, count: ledger.Count) -> bool:
+    """Whether the run's length is known, and no work may have been done twice or at two sites."""
     is_repeated = state.workload.loops.have_overlapped or state.workload.loops.have_begun_again
     kind = loops.kind_of(state.workload, run)
-    # Loops may only seem to have their own data, as when two CPUs round differently.
+    # Unless the user has declared it, sites may only seem to have their own data, as when two CPUs
+    # round the same data differently.
     is_undeclared = kind == "own" and run.data_rule != "own" and not state.workload.lists_own_data
     is_duplicate = kind == "duplicate" or is_undeclared or run.allow_duplicate_work
-    return found.length == "known" and not (is_repeated or is_duplicate)
+    return count.length == "known" and not (is_repeated or is_duplicate)
 
 
-def _final_tokens(state: SyncerState, run: RunSettings, found: ledger.Count) -> int:
-    """The merged tokens at which the run will end, if it goes on as so far. They differ from the
-    budget if that counts steps, or if guests add work.
+def _final_tokens(state: SyncerState, run: RunSettings, count: ledger.Count) -> int:
+    """Estimate how many tokens will be merged when the run ends.
+
+    This is extrapolated if the run's length counts steps, or if guests add work on top of it.
     """
     if run.budget_tokens and state.merged == state.spent:
-        return round(found.whole.due)
-    return round(found.whole.due * state.merged / found.whole.merged) if found.whole.merged else 0
+        return round(count.whole.due)
+    return round(count.whole.due * state.merged / count.whole.merged) if count.whole.merged else 0
 
 
-def _away(state: SyncerState) -> str:
+def _away_remark(state: SyncerState) -> str:
     """A remark for a site's first seconds away, before it makes the run degraded."""
     names = state.roster.names(AWAY)
     return f"waiting for {enumerated(names)} to reconnect" if names else ""
 
 
-def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """A remark if fewer than M sites have joined. That may be intended, so it is no warning."""
+def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
     if shares.is_half_reached(state.workload, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
         return shares.HALF_KEPT.format(math.ceil(left_s))
@@ -244,19 +270,23 @@ def _too_few(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
     return ""
 
 
-def _share_done(state: SyncerState, run: RunSettings, found: ledger.Count) -> float:
-    """A run that continues this one skips this share of every dataset, so the slowest counts."""
+def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> float:
+    """The fraction of this run that a later run, which continues it, may skip.
+
+    The later run skips that fraction of every dataset, so the dataset that is furthest behind
+    counts.
+    """
     if not state.spent:
         return run.done_before
     if state.outcome == "complete":
         return 1.0
-    behind = min((part.merged / part.due for part in found.datasets if part.due), default=1.0)
-    amount = 0.0 if found.unseen else min(found.merged, behind * found.whole.due)
-    # It mustn't say "no earlier run", or "a complete one".
-    return min(0.999, max(1e-9, progress.share_of(amount, found, state.workload, run)))
+    least_done = min((part.merged / part.due for part in count.datasets if part.due), default=1.0)
+    amount = 0.0 if count.unseen else min(count.merged, least_done * count.whole.due)
+    # Avoid exactly 0 and 1, which mean "no earlier run" and "the earlier run was complete".
+    return min(0.999, max(1e-9, progress.share_of(amount, count, state.workload, run)))
 
 
-def _downloading(state: SyncerState) -> str:
+def _downloading_remark(state: SyncerState) -> str:
     """A remark if sites have joined, but don't train yet because they are far behind."""
     names = [
         member.name for member in state.roster.live() if member.said.backlog and not member.step
@@ -264,7 +294,7 @@ def _downloading(state: SyncerState) -> str:
     return f"still downloading the model: {enumerated(names)}" if names else ""
 
 
-def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
+def _evaluation_pause(state: SyncerState, settings: ProtocolSettings) -> str:
     """A note if merging is paused only because learners are evaluating or saving."""
     live, pausing = len(state.trusted_live()), state.pausing()
     if state.phase != TRAINING or not live < settings.quorum <= live + len(pausing):
@@ -272,11 +302,11 @@ def _pause(state: SyncerState, settings: ProtocolSettings) -> str:
     return f"no merges while sites evaluate or save: {enumerated(pausing)}"
 
 
-def _why_stalled(
+def _why_no_progress(
     state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> problems.Problem | None:
-    """Why the run is making no progress, if it is stalled."""
-    if text := _awaited_step(state, settings, run):
+    """Why the run isn't training: because of its phase, or because too few sites are live."""
+    if text := _waiting_text(state, settings, run):
         return problems.SameForAll(text)
     if state.workload.idle_since_s != NEVER:
         return None  # see `_why_idle`
@@ -288,20 +318,20 @@ def _why_stalled(
     return None
 
 
-def _awaited_step(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+def _waiting_text(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """What the run waits for before or after its training, or while only guests are live."""
     if state.phase == ENDED:
         return f"the run has ended: {state.why}"
     if state.phase == FINISHING:
-        return _last_work(state, settings, run)
+        return _finishing_text(state, settings, run)
     if state.roster.live() and not state.trusted_live():
         return (
             "only guests are live, and their work is only merged with that of a trusted site: "
             "start one with run.invite, or with an invite for `--role trusted`"
         )
     if state.phase == INITIAL:
-        durable = len([fragment for fragment in state.fragments if fragment.version >= 0])
-        ready = f"{durable} of {len(state.fragments)} fragments are saved"
+        num_saved = len([fragment for fragment in state.fragments if fragment.version >= 0])
+        ready = f"{num_saved} of {len(state.fragments)} fragments are saved"
         if not state.initialiser_life:
             return f"waiting for a site to send the initial weights: {ready}"
         names = [
@@ -314,8 +344,8 @@ def _awaited_step(state: SyncerState, settings: ProtocolSettings, run: RunSettin
     return ""
 
 
-def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
-    """How far the end of the run has come."""
+def _finishing_text(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
+    """What a run that is ending still waits for: the last steps, or the last merges."""
     stepping = [member.name for member in state.trusted_live() if member.said.steps_ahead]
     if stepping:
         return f"the last steps are under way at {enumerated(stepping)}"
@@ -331,7 +361,7 @@ def _last_work(state: SyncerState, settings: ProtocolSettings, run: RunSettings)
 def _why_idle(
     state: SyncerState, settings: ProtocolSettings, run: RunSettings
 ) -> problems.Problem | None:
-    """Which site the others are waiting for, while none adds to the model."""
+    """While no site adds to the model: which sites the run waits for, and for how long."""
     names = verdict.awaited_now(state.workload, settings, run)
     if not names:
         return None
@@ -345,7 +375,7 @@ def _why_idle(
 
 
 def fragment_activity(fragment: Fragment, state: SyncerState) -> str:
-    """What is happening to a fragment; empty between two rounds."""
+    """What a fragment's open round or merge is doing; empty between two rounds."""
     round, merge = fragment.round, fragment.merge
     if round is not None:
         why = round.why(state.now_s)
@@ -354,7 +384,7 @@ def fragment_activity(fragment: Fragment, state: SyncerState) -> str:
         return f"{why}; waiting up to {left_s:.0f} s more for {who}"
     if merge is not None:
         again_s = fragment.retry_at_s - state.now_s
-        late = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
+        retry = f" failed; retrying in {again_s:.0f} s" if again_s < NEVER else ""
         who = enumerated([term.learner for term in merge.terms])
-        return f"merging work from {who}{late}"
+        return f"merging work from {who}{retry}"
     return "finished" if fragment.final else ""
