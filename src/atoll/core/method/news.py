@@ -54,9 +54,7 @@ def news_for(
     fates = fates_of(state, settings, member)
     # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
     to_repeat = {fate.fragment for fate in fates}
-    to_repeat |= {
-        fragment.number for fragment in state.fragments if ending.is_called(fragment, member)
-    }
+    to_repeat |= {each.number for each in state.fragments if ending.is_called(each, member)}
     fragments = [
         _fragment_news(state, fragment, member, settings)
         for fragment in state.fragments

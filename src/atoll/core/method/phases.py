@@ -33,9 +33,7 @@ from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.core.states import AWAY, FINISHING, INITIAL, LIVE, TRAINING, Stop
 
 RETURN_S = 10.0
-"""How long a restarted syncer waits for all learners to reconnect before it picks an
-initialiser.
-"""
+"""How long a restarted syncer waits for learners to reconnect before it picks an initialiser."""
 
 NEXT_PHASES = {
     INITIAL: (TRAINING, SUSPENDED, ENDED),

@@ -56,7 +56,9 @@ LONGEST_INTERVAL = 10**9
 LONGEST_STEPS = 24
 """Beyond this sync interval, a new model is better off with int2 (docs/decisions/links.md)."""
 RETURN_SHARE = 0.8
-"""A run only returns from int2 below this fraction of `LONGEST_STEPS`, so that it doesn't flap."""
+"""A run only switches back from int2 below this fraction of the interval at which it switched to
+int2, so that it doesn't flap.
+"""
 LEAST_TRANSFER_S = 0.25
 """A transfer that is shorter than this is mostly latency, so fewer bits don't speed it up."""
 ALIKE_SPEED = 1.5
@@ -189,7 +191,8 @@ def interval_for(sites: Sequence[SiteLink], timing: Timing, before: SyncInterval
         needed_s = _needed_s(slowest)
     steps = math.ceil(min(LONGEST_INTERVAL, HEADROOM * needed_s / timing.step_s))
     # A link that fits into the round only without the headroom isn't waited for, but most of its
-    # work still gets merged. It only counts as too slow once its backlog no longer fits either.
+    # work still gets merged. It only counts as too slow once it needs more than the whole round,
+    # including its backlog.
     behind = [
         site for site in sites if site.round_s > round_s and site.backlog_s > HEADROOM * round_s
     ]

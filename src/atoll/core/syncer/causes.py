@@ -125,7 +125,8 @@ def _sites_by_cause(
         LOSSY: lossy,
         TOO_SLOW: {name: link for name, link in too_slow.items() if name in connected},
         UNMERGED: {name: text for name, text in unmerged.items() if name not in explained},
-        ALL_MISSING if are_all_missing else MISSING: {} if were_told_to_exit else missing,
+        MISSING: {} if were_told_to_exit or are_all_missing else missing,
+        ALL_MISSING: missing if are_all_missing and not were_told_to_exit else {},
     }
 
 

@@ -115,7 +115,7 @@ class CoreStatus(TypedDict, total=False):
     repeated_items: int
     """How many samples were handed out again after a site had begun to train on them."""
     data_pass: int
-    """How many epochs over the shared data have been handed out."""
+    """How many whole epochs of the shared data have been handed out."""
 
 
 def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> CoreStatus:
