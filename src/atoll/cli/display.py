@@ -94,10 +94,7 @@ class RunDisplay:
         self._printed_tenths = tenths
         line = f"{int(100 * progress.share)}% of the run is done"
         line = ", ".join([line, *_time_and_loss(progress)])
-        why = progress.health.get("why")
-        # The command's last message says why a run has ended, is suspended or was stopped.
-        is_told_later = is_at_rest(progress.status) or progress.status.get("stopped_why")
-        if why and not is_told_later:
+        if why := _current_reason(progress):
             line += f": {why}"
         self.console.print(Text(line), soft_wrap=True)
 
@@ -146,11 +143,19 @@ def view(progress: Progress) -> Group:
         "" if progress.status.get("length") == "unknown" else f"{progress.share:4.0%}",
         "  ".join(_time_and_loss(progress)),
     )
-    why = str(health.get("why", ""))  # wrapped, not truncated: the advice is at the end
+    why = _current_reason(progress)  # wrapped, not truncated: the advice is at the end
     last_lines = [f"{name} | {line}" for name, line in progress.last_lines.items()]
     metrics = [] if state == "unknown" else metric_lines(progress.status)
     lines = map(truncated, [*_site_lines(progress), *metrics, *last_lines])
     return Group(top_row, *([Text(why)] if why else []), *lines)
+
+
+def _current_reason(progress: Progress) -> str:
+    """Why the run is in its present state. Empty once it has ended, is suspended or was stopped,
+    because the command's last message says that, and each problem is printed only once.
+    """
+    is_told_later = is_at_rest(progress.status) or progress.status.get("stopped_why")
+    return "" if is_told_later else str(progress.health.get("why", ""))
 
 
 def _site_lines(progress: Progress) -> list[str]:

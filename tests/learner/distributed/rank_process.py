@@ -73,9 +73,9 @@ def whole(tensor: Tensor) -> Tensor:
 
 
 def harm(fault: str) -> None:
-    """Make the second process die, crash or dawdle in the middle of a job, once it has joined."""
+    """Make the second process die, crash or dawdle in the middle of an operation, once it has joined."""
     what, method = fault.split(" in ")
-    owner = Ranks if method in ("fill", "send") else ModelShard
+    owner = Ranks if method in ("receive_into", "send") else ModelShard
     honest = getattr(owner, method)
 
     def harmed(*arguments: object) -> object:

@@ -227,13 +227,13 @@ def test_frozen_process_only_stops_its_own_learner(
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        ("dies in fill", "processes has died|Connection (closed|reset)"),
+        ("dies in receive_into", "processes has died|Connection (closed|reset)"),
         ("dies in send", "processes has died|Connection (closed|reset)"),
         ("crashes in prepare", "in process 1: MemoryError: no memory for this tile"),
         ("evaluation", "processes has died|Connection (closed|reset)"),
     ],
 )
-def test_process_that_fails_in_the_middle_of_a_job_stops_all_with_the_cause(
+def test_process_that_fails_in_the_middle_of_an_operation_stops_all_with_the_cause(
     islands: Islands, monkeypatch: pytest.MonkeyPatch, fault: str, cause: str
 ) -> None:
     monkeypatch.setenv("FAULT", fault)

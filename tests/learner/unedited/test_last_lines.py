@@ -131,5 +131,5 @@ def test_up_says_if_the_last_lines_cannot_run(capsys: pytest.CaptureFixture[str]
     assert up(SCRIPT.replace("for epoch in range(8)", "while True"), "--steps", 200) == 0
     said = " ".join(capsys.readouterr().err.split())
     assert "its last lines won't run" in said, "at the first step"
-    assert "its last lines don't run. Get the model with `atoll down`" in said
+    assert "its last lines don't run. Get the merged model with `atoll down`" in said
     assert not Path("here.pt").exists()

@@ -40,7 +40,7 @@ def data_source(arguments: Sequence[str]) -> str:
 
 
 def _data_among(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the values that name data, from `--key value`, `key=value` and positional arguments."""
+    """Yield the values that name data, from options, `key=value` and positional arguments."""
     option = ""
     for argument in arguments:
         key, has_value, value = argument.partition("=")
