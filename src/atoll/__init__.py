@@ -91,6 +91,7 @@ _PUBLIC: Final[dict[str, str]] = {
 }
 """Maps each public name to the module that provides it."""
 _RENAMED: Final = {"IslandOptions": "SiteOptions"}
+"""Maps public names of earlier versions to their new names, for a helpful error."""
 
 
 def __getattr__(name: str) -> Any:

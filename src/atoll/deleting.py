@@ -1,14 +1,14 @@
-"""The one place that deletes files. It deletes only names that Atoll writes.
+"""The only module that deletes files. It deletes only files with names that Atoll writes.
 
 Any folder may also hold the user's files: a trainer logs into the run's folder, or checkpoints go
-to the run's bucket. So no folder is deleted as a whole. The tables below list what Atoll writes.
-Files that match are deleted one by one, and a folder goes if nothing else is left in it.
+to the run's bucket. So no folder is deleted as a whole. The patterns below list what Atoll writes.
+Matching files are deleted one by one, and a folder is removed only if it is empty afterwards.
 
-A name that a table lacks is left behind, and `atoll down` reports it. `tests/test_structure.py`
-checks that nothing deletes in another way, except temporary folders that delete themselves.
+A file that matches no pattern stays, and `atoll down` reports it. `tests/test_structure.py` checks
+that no other code deletes files, except through temporary folders.
 
 On other machines, where Atoll may not be installed, `launcher/scripts/deleting.sh` does the
-deleting, with the names from this file.
+deleting, with the patterns from this file.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ def _below(folder: str, patterns: Iterable[str]) -> list[str]:
 
 
 def _with_drafts(names: str) -> str:
-    """These files are replaced through a draft, NAME.new or .NAME.new, which a crash may leave."""
+    """A pattern for these files, and for their temporary NAME.new or .NAME.new after a crash."""
     return rf"\.?({names})(\.new)?"
 
 
-# Both Python and `find` read these patterns. A group must not span a slash.
+# These are regular expressions for relative paths, which both Python and `find` have to read.
+# A group must not contain a slash, because `delete_own` splits the patterns there.
 IN_STORE = (
     r"(run-id|run\.invite)",
     r"(log|snap)/[0-9]{12}",
@@ -40,8 +41,10 @@ IN_STORE = (
     r"probe/[0-9a-f]{16}",
     r"\.new/[0-9a-f]{8}-[0-9]+",
 )
+"""Atoll's files in a run's store: the log, the model's versions, and messages."""
 IN_MODEL_COPY = (r"([0-9]+\.safetensors|new)", _with_drafts(r"shard\.json"))
-_OF_LEARNERS = (
+"""The files of the copy of the model that a site keeps for restarts."""
+_IN_LEARNER_FOLDERS = (
     r"learners/[^/]+/(run\.invite|revoked|metrics\.jsonl|[^/]+\.over)",
     "learners/[^/]+/" + _with_drafts(r"heard\.json"),
     *_below(r"learners/[^/]+/[^/]+\.[0-9]+\.model", IN_MODEL_COPY),
@@ -52,6 +55,7 @@ IN_PART = (
     r"node-[^/]+\.(new|boot)",
     "node-[^/]+/" + _with_drafts(r"run\.invite|tunnel\.key|tunnel\.hosts"),
 )
+"""The files with which `atoll up` runs a part: the syncer or a site (`launcher/node/part.py`)."""
 TIED_TO_RUN_ID = (
     _with_drafts(r"run\.toml|report\.json"),
     "keys/" + _with_drafts(r"secret|tunnel|server\.pem|server\.key"),
@@ -60,7 +64,7 @@ TIED_TO_RUN_ID = (
     "up/" + _with_drafts("has-run|was-fetched"),
     *_below("state/[^/]+", IN_STORE),
 )
-"""What is no longer valid in a run's folder once the run has got a new ID."""
+"""The files in a run's folder that become invalid when the run gets a new ID."""
 IN_RUN_FOLDER = (
     *TIED_TO_RUN_ID,
     _with_drafts(r"page\.html|published\.jsonl"),
@@ -69,15 +73,17 @@ IN_RUN_FOLDER = (
     r"up/claims/[0-9a-f]{64}(\.wrote)?",
     r"up/folders/[^/]+/[^/]+\.folder",
     *_below("up/here/[^/]+", IN_PART),
-    *_OF_LEARNERS,
+    *_IN_LEARNER_FOLDERS,
 )
-"""The names of its run file, logs and invites depend on the run: see `RunFolder.delete`."""
+"""Atoll's files in a run's folder. `RunFolder.delete` adds those whose names depend on the run."""
 PACKAGES = "atoll-packages"
-"""Beside each folder in it, NAME.files lists what was installed there (`launcher/node/bring.py`).
+"""The subfolder of a part for the copy of Atoll and its dependencies (`launcher/node/bring.py`).
+
+Beside each folder NAME in it, the file NAME.files lists what was installed there.
 """
 _IN_REMOTE_PART = (
     *IN_PART,
-    *_OF_LEARNERS,
+    *_IN_LEARNER_FOLDERS,
     *_below("run-[0-9a-f]+", (*IN_RUN_FOLDER, _with_drafts(r"run\.invite"))),
     rf"{PACKAGES}/(atoll\.tgz|[^/]+\.files)",
     rf"{PACKAGES}/draft[^/]*/.*",
@@ -105,24 +111,27 @@ def delete_file(path: Path) -> None:
 
 
 def delete_if_empty(*folders: Path) -> None:
-    """Delete folders that the caller has made, unless something is in them."""
+    """Delete folders that the caller has made, unless they contain anything."""
     for folder in folders:
         with suppress(OSError):
             folder.rmdir()
 
 
 def delete_own(folder: Path, patterns: Sequence[str]) -> None:
-    """Delete the files that match, and then their folders if those are empty. Follows no link."""
+    """Delete the files below `folder` that match a pattern, and the folders that become empty.
+
+    This doesn't follow symbolic links inside `folder`.
+    """
     if not folder.is_dir():
         return
-    # This splits at each slash that isn't part of [^/].
-    steps = [re.split(r"(?<!\^)/", pattern, maxsplit=1) for pattern in patterns]
+    # Split each pattern at its first slash, ignoring the slash in [^/].
+    splits = [re.split(r"(?<!\^)/", pattern, maxsplit=1) for pattern in patterns]
     for path in list(folder.iterdir()):
-        rests = [rest for first, *rest in steps if re.fullmatch(first, path.name)]
+        matching = [split for split in splits if re.fullmatch(split[0], path.name)]
         if path.is_dir() and not path.is_symlink():
-            inner = [rest[0] for rest in rests if rest]
-            if inner:
-                delete_own(path, inner)
-        elif [] in rests:
+            inner_patterns = [split[1] for split in matching if len(split) == 2]
+            if inner_patterns:
+                delete_own(path, inner_patterns)
+        elif any(len(split) == 1 for split in matching):  # a whole pattern matches
             delete_file(path)
     delete_if_empty(folder)

@@ -1,13 +1,13 @@
-"""One rule for all errors: an error is temporary unless it says otherwise.
+"""The rule for all errors: an error is temporary unless it says otherwise.
 
-After a temporary error a process exits with 1 and is started again, a limited number of times.
-After any other it exits with 2, and the run waits for a person. A needless restart costs a minute.
-A needless stop can cost a night, so an error that nobody has thought about counts as temporary.
+After a temporary error, a process exits with 1 and is restarted, a limited number of times. After a
+permanent error, it exits with 2, and waits for the user to fix the cause. A needless restart costs
+a minute, but a needless stop can cost a night. So an unforeseen error counts as temporary.
 """
 
 from __future__ import annotations
 
 
 def is_temporary(error: BaseException) -> bool:
-    """Whether trying again may help. An error denies that with `retryable = False`."""
+    """Whether trying again may help. Permanent errors have the attribute `retryable = False`."""
     return bool(getattr(error, "retryable", True))

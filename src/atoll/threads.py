@@ -1,8 +1,9 @@
-"""The one way to start a thread, a task or a pool of threads. None of them may die quietly.
+"""Starts all of Atoll's threads, asyncio tasks and thread pools, so that none dies unnoticed.
 
-Whoever starts a thread or a task says where its exception goes: usually to something that stops the
-syncer or the learner, because others would wait for that thread for ever. A pool's exceptions go to
-whoever reads its futures. `tests/test_structure.py` checks that nothing is started in another way.
+Whoever starts a thread or a task passes `on_crash`, which receives its exception. Usually that
+handler stops the syncer or the learner, because other threads would wait forever for the one that
+has died. In a pool, exceptions go to whoever reads the futures. `tests/test_structure.py` checks
+that nothing is started in another way.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ log = logging.getLogger("atoll")
 
 
 def new_thread(name: str, work: Callable[[], object], *, on_crash: OnCrash) -> threading.Thread:
-    """A thread that isn't started yet. It doesn't keep the process from exiting."""
+    """Create a daemon thread that runs `work`. The caller has to start it."""
 
     def run() -> None:
         _show_name()
@@ -39,13 +40,13 @@ def new_thread(name: str, work: Callable[[], object], *, on_crash: OnCrash) -> t
 
 
 def start_task(work: Coroutine[Any, Any, T], *, on_crash: OnCrash) -> asyncio.Task[T]:
-    """Start a task on this thread's event loop. Cancelling it isn't a crash."""
+    """Start a task on this thread's event loop. Cancelling the task doesn't call `on_crash`."""
 
     def ended(task: asyncio.Task[T]) -> None:
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):
             on_crash(error)
-        # asyncio itself passes these two on, to whoever runs the loop.
+        # asyncio itself raises KeyboardInterrupt and SystemExit from the event loop.
         elif error is not None and not isinstance(error, KeyboardInterrupt | SystemExit):
             on_crash(RuntimeError(f"a task ended with {error!r}"))  # a panic in a Rust library
 
@@ -55,7 +56,7 @@ def start_task(work: Coroutine[Any, Any, T], *, on_crash: OnCrash) -> asyncio.Ta
 
 
 def thread_pool(name: str, num_threads: int) -> ThreadPoolExecutor:
-    """A pool whose threads start when they are first needed."""
+    """Create a pool whose threads start when they are first needed."""
     return ThreadPoolExecutor(num_threads, f"atoll-{name}", initializer=_show_name)
 
 

@@ -1,4 +1,7 @@
-"""The one way to keep a problem that repeats from flooding a log."""
+"""Limits how often a repeating problem is logged.
+
+The caller identifies each problem by a key, and only logs it if `Throttle.allows` returns True.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,9 @@ import time
 from collections.abc import Hashable
 
 MAX_KEYS = 100
-"""Keys may come from strangers. Beyond this many at a time, new ones aren't let through either."""
+"""The most keys that are remembered at a time, since keys may come from untrusted clients. While
+this many are blocked, new keys are blocked too.
+"""
 
 
 class Throttle:
@@ -14,17 +19,19 @@ class Throttle:
 
     def __init__(self, period_s: float) -> None:
         self._period_s = period_s
-        self._again_s: dict[Hashable, float] = {}
+        self._blocked_until_s: dict[Hashable, float] = {}
 
     def allows(self, key: Hashable = None) -> bool:
-        """Whether to log this now. If so, the key's next period begins."""
+        """Whether to log this problem now. If so, its key is blocked for the next `period_s`."""
         now_s = time.monotonic()
-        self._again_s = {known: at_s for known, at_s in self._again_s.items() if at_s > now_s}
-        if key in self._again_s or len(self._again_s) >= MAX_KEYS:
+        self._blocked_until_s = {
+            known: at_s for known, at_s in self._blocked_until_s.items() if at_s > now_s
+        }
+        if key in self._blocked_until_s or len(self._blocked_until_s) >= MAX_KEYS:
             return False
-        self._again_s[key] = now_s + self._period_s
+        self._blocked_until_s[key] = now_s + self._period_s
         return True
 
     def forget(self, key: Hashable) -> None:
-        """The problem is over, so its next appearance is news."""
-        self._again_s.pop(key, None)
+        """Unblock a key whose problem is over, so that a recurrence is logged at once."""
+        self._blocked_until_s.pop(key, None)

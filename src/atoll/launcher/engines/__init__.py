@@ -1,4 +1,7 @@
-"""An engine starts the parts of a run at one place, by calling the user's own tools.
+"""Engines start, poll and stop a run's processes for `atoll up`, with the user's own tools.
+
+A *part* is the syncer or one site (`node/part.py`). A *place* is where parts run. Each kind of
+place has a subclass of `Engine`, in the module with its name:
 
     here                          this machine
     ssh://me@box                  a machine that `ssh` reaches; with commas, several as one site
@@ -7,8 +10,9 @@
     ray://HEAD                    or ray://auto on a machine of the cluster
     sky://CLOUD/REGION            either may be left out
 
-Once started, a part needs nothing from the machine that started it. An engine keeps no state here:
-it finds a run's parts by the run's name. All of its methods are safe to repeat.
+`atoll up` calls `check`, `prepare` and `start`, and then polls `states`. `atoll down` calls `stop`
+and `remove`. Once started, a part needs nothing from the machine that started it. An engine finds a
+run's parts again by the run's name, and all of its methods are safe to repeat.
 """
 
 from __future__ import annotations
@@ -37,39 +41,44 @@ ENGINES = {
     "ray": "Ray",
     "sky": "Sky",
 }
-"""The class in each engine's module."""
+"""Maps each kind of place to the name of its class. Modules are imported on demand."""
 USE_BUCKET = 'keep the run in a bucket, with --at s3://NAME or [launch] at = "s3://NAME"'
 
 
 class Engine(ABC):
-    """One place, and one run's parts there. Methods raise EngineError."""
+    """Manages the parts of one run at one place. Methods raise EngineError.
+
+    The class variables describe how the place's machines differ from others.
+    """
 
     poll_s: ClassVar[float] = 3.0
-    """The least time between two calls of `states`, so that we don't burden a shared cluster."""
+    """The minimum time between two calls of `states`, so that a shared cluster isn't burdened."""
     is_always_paid: ClassVar[bool] = False
-    """Whether its machines cost money even while no part runs on them."""
+    """Whether the machines cost money even while no part runs on them."""
     loses_files: ClassVar[bool] = True
-    """Whether the files that a site writes in its working folder end with its job."""
+    """Whether the files that a site writes in its working folder are lost when the site ends."""
     has_lasting_disk: ClassVar[bool] = True
-    """Whether a syncer finds the run's log again when it is restarted."""
+    """Whether a syncer can keep the run's log on a disk here, and find it after a restart."""
     sees_folders: ClassVar[bool] = True
-    """Whether its machines can share a folder with others."""
+    """Whether the machines can mount a folder that other places also see."""
     takes_tunnels: ClassVar[bool] = False
     """Whether sites at any place can reach a syncer here, through SSH."""
     has_shell: ClassVar[bool] = False
-    """Whether we log in to its machines, and bring Atoll along."""
+    """Whether Atoll logs in to the machines, and uploads a copy of itself to them."""
     divides_gpus: ClassVar[bool] = False
-    """Whether its sites share machines, whose GPUs Atoll divides among them (`cards.py`)."""
+    """Whether sites share machines, whose GPUs Atoll divides among them (`gpus.py`)."""
     supported_keys: ClassVar[tuple[str, ...]] = ()
-    """Which of `folder`, `image` and `options` mean something here."""
+    """Which of the settings `folder`, `image` and `options` this engine supports."""
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
+        """`on` is the place, such as "ssh://me@box", and `run` is the run's name."""
         self.on, self.run, self.folder = on, run, folder
         self.target = on.partition("://")[2]
+        """The place without its kind, such as "me@box"."""
         self.num_machines = 1
-        """How many machines the place itself names."""
+        """How many machines the place names: 2 for "ssh://me@a,me@b"."""
         self.syncer_on = on
-        """The place for the syncer of a site that is here."""
+        """Where to run a syncer that accompanies a site here. For Slurm, that is the login node."""
 
     @abstractmethod
     def check(self, parts: Sequence[Part]) -> list[Part]:
@@ -81,13 +90,16 @@ class Engine(ABC):
 
     @abstractmethod
     def prepare(self, part: Part, work: bytes | None) -> None:
-        """Bring the part's files here, without starting it. None keeps the old working folder."""
+        """Upload the part's files, without starting it.
+
+        `work` is the user's packed working folder. With None, the part keeps its earlier copy.
+        """
 
     def copy_command(self, folder: str) -> str:
-        """A command with which the user gets a folder from here; empty if there is none."""
+        """A command with which the user can download `folder`; empty if there is none."""
         return ""
 
-    def probe(self, part: Part) -> None:  # noqa: B027  # most engines can't
+    def probe(self, part: Part) -> None:  # noqa: B027  # most engines can't check this
         """Check that a prepared site will reach the syncer, if that can be known in advance."""
 
     @abstractmethod
@@ -95,19 +107,22 @@ class Engine(ABC):
         """Start a prepared part that isn't active."""
 
     def states(self) -> dict[str, PartState]:
-        """The parts here with the run's name, including those that are only prepared."""
+        """The state of each part here whose run has this name, even if it is only prepared."""
         return checked_states(self.unchecked_states())
 
     @abstractmethod
     def unchecked_states(self) -> dict[str, PartState]:
-        """The same, as the place reports them."""
+        """The parts' states as the place reports them. `states` validates these."""
 
     @abstractmethod
     def logs(self, name: str, num_lines: int) -> str:
-        """The end of what a part has printed."""
+        """The last lines that the part with this name has printed."""
 
     def files(self, name: str) -> list[PartFiles]:
-        """A part's folder on each of its machines, if that has to be downloaded, and can be."""
+        """Access to a part's folder on each of its machines.
+
+        Empty if the files are on this machine already, or if this engine can't download them.
+        """
         return []
 
     @abstractmethod
@@ -120,53 +135,60 @@ class Engine(ABC):
 
     # ------------------------------------------------------------ hosting the syncer
 
-    def syncer_options(self, of_site: dict[str, object]) -> dict[str, object]:
-        """What a syncer takes over from the options of a site here."""
+    def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:
+        """The `options` that a syncer inherits from the site that it accompanies."""
         return {}
 
     def read_syncer(self) -> Part | None:
-        """The syncer as it was prepared, if the engine can read that back."""
+        """The syncer's `Part` as it was prepared here; None if there is none, or no way to read it."""
         raw = self.unchecked_syncer()
         return syncer_in(raw, self.run) if raw else None
 
     def unchecked_syncer(self) -> bytes | None:
-        """The syncer's `part.json`, if there is one."""
+        """The contents of the syncer's `part.json`, if any. `read_syncer` validates them."""
         return None
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
-        """How a site reaches a syncer that is here, if the run has no store."""
+        """How a site at the place `site` connects to a syncer here that listens on `port`.
+
+        Only for runs without a store, that is, without a bucket or a shared folder.
+        """
         raise EngineError(f"sites on {site.on} can't reach a syncer on {self.on}: {USE_BUCKET}")
 
     def is_reached_by(self, site: Engine) -> bool:
-        """Whether a site could reach a syncer here. This needs nothing to be installed."""
+        """Whether a site at the place `site` could reach a syncer here. Needs no setup."""
         return True
 
-    def finds(self, tunnel: SshTunnel) -> bool:
-        """Whether this place gets an answer from that SSH server, or can't tell."""
+    def can_reach(self, tunnel: SshTunnel) -> bool:
+        """Whether this place gets an answer from the tunnel's SSH server. True if unknown."""
         return True
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
-        """For the relay: a command that leads a port of this machine to a syncer here."""
+        """A command that forwards `local_port` on this machine to the `port` of a syncer here."""
         raise EngineError(f"a syncer on {self.on} can't be reached through this machine")
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
-        """For the relay: the commands that lead a port here to the same one on this machine."""
+        """Commands that forward `port` on the machines here to `port` on this machine.
+
+        With these, the user's machine can relay the sites' traffic (`launcher/relay.py`).
+        """
         return []
 
     def reach(self, port: int) -> AbstractContextManager[Address]:
-        """A context in which this machine reaches a syncer that is here."""
+        """A context manager that gives this machine an address for a syncer that runs here."""
         raise EngineError(f"a syncer on {self.on} has no fixed address: {USE_BUCKET}")
 
     def close(self) -> None:  # noqa: B027  # most engines hold nothing
-        """Let go of connections."""
+        """Close the engine's connections."""
 
 
 def kind_of(on: str) -> str:
-    """Such as "ssh". Raises SettingsError unless this is a place."""
+    """The kind of a place: "ssh" for "ssh://me@box". Raises SettingsError if `on` is invalid."""
     kind, separator, _ = on.partition("://")
     if not separator and kind not in ENGINES:
         raise SettingsError(f"{on!r} isn't a place: for a machine with SSH, write ssh://{on}")
-    if kind not in ENGINES or bool(separator) == (kind == "here"):
+    needs_separator = kind != "here"
+    if kind not in ENGINES or bool(separator) != needs_separator:
         raise SettingsError(
             f"{on!r} isn't a place: write here, ssh://me@box, slurm://me@login/PARTITION, "
             "k8s://CONTEXT/NAMESPACE, ray://HEAD or sky://CLOUD/REGION"
@@ -175,7 +197,7 @@ def kind_of(on: str) -> str:
 
 
 def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
-    """The engine for a place. This doesn't contact it. Raises SettingsError."""
+    """Create the engine for a place, without contacting the place. Raises SettingsError."""
     kind = kind_of(on)
     module = importlib.import_module(f"{__name__}.{kind}")
     engine: Engine = getattr(module, ENGINES[kind])(on, run, folder)
@@ -183,7 +205,10 @@ def engine_at(on: str, run: str, folder: RunFolder) -> Engine:
 
 
 def label_of(text: str, longest: int = 63) -> str:
-    """A form of a name that any engine accepts. Different names stay different."""
+    """Convert a name to a valid DNS label, which every engine accepts.
+
+    If the name has to change, a checksum is appended, so that different names stay different.
+    """
     plain = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     if plain == text and len(text) <= longest:
         return text

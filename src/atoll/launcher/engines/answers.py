@@ -1,11 +1,13 @@
-"""The door for everything that another machine tells `atoll up` and `atoll down`.
+"""Parses and validates everything that other machines report to `atoll up` and `atoll down`.
 
-Any package in a training command can write the files that these answers are read from. So they are
-input, like a request to a server. Each function returns a checked value, or raises EngineError.
+These answers come from files that any package in a training command can overwrite. So they are
+untrusted input, like a request to a server. Each function returns a checked value, or raises
+EngineError.
 
-No answer decides what happens here. A part's name is a site's name, a listed file stays below its
-folder, and a syncer is only ever started at the place from which it was read. The places and the
-store that a syncer names are only claims, which the user has to repeat (`found_run.py`).
+No answer can make this machine act outside the run. The name of a *part* (the syncer or a site)
+must be a valid site name, a listed file must be below its folder, and a syncer is only started at
+the place from which it was read. The places and the store that a syncer names are only claims,
+which the user has to confirm (`found_run.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _RUN_ID = re.compile(r"[0-9a-f]{16}")
 _STAMP = re.compile(rf"({_RUN_ID.pattern})?-[0-9a-f]*")
 _LISTED = re.compile(rb"([0-9]{1,15}) (-?[0-9]{1,11}(?:\.[0-9]*)?) (.+)", re.DOTALL)
 _DIGEST = re.compile(r"\\?([0-9a-f]{64}) ")
-"""The line begins with a backslash if the file's name has one, or a line break."""
+"""A line of `sha256sum`. It begins with a backslash if the file's name had to be escaped."""
 _HOST_KEY = re.compile(r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
 
 
@@ -49,15 +51,15 @@ class Leftover(NamedTuple):
     files: list[PartFile]
 
 
-def _wrong(what: str, said: object) -> EngineError:
-    return EngineError(f"its answer isn't {what} ({ascii(said)[:100]}): don't trust that machine")
+def _bad_answer(what: str, answer: object) -> EngineError:
+    return EngineError(f"its answer isn't {what} ({ascii(answer)[:100]}): don't trust that machine")
 
 
 def folders_in(text: str) -> dict[str, PartState]:
-    """The parts' folders. Each has four fields that end with a zero byte: see `folders.sh`."""
+    """Parse the output of `list_parts` in `folders.sh`: four zero-terminated fields per part."""
     fields = text.split("\0")[:-1]
     if len(fields) % 4:
-        raise _wrong("a list of parts", text)
+        raise _bad_answer("a list of parts", text)
     found = {}
     for start in range(0, len(fields), 4):
         name, stamp, end, node = fields[start : start + 4]
@@ -66,7 +68,7 @@ def folders_in(text: str) -> dict[str, PartState]:
 
 
 def checked_states(states: Mapping[str, PartState]) -> dict[str, PartState]:
-    """What any engine has found. A name that no site can have isn't one of our parts."""
+    """Sanitize the states that an engine has found, and drop those with invalid names."""
     checked = {}
     for name, (phase, stamp, why, node) in states.items():
         if is_site_name(name):
@@ -76,41 +78,46 @@ def checked_states(states: Mapping[str, PartState]) -> dict[str, PartState]:
 
 
 def files_in(listing: bytes) -> list[PartFile]:
-    """What `find` has printed of each file: its size, time and name, and a zero byte."""
+    """Parse a listing from `find`, which has "SIZE TIME NAME" and a zero byte for each file."""
     files = {}
-    for row in listing.split(b"\0")[:-1]:
-        found = _LISTED.fullmatch(row)
-        if found is None or not {b"", b".", b".."}.isdisjoint(found[3].split(b"/")):
-            raise _wrong("a file in its folder", row)
+    for entry in listing.split(b"\0")[:-1]:
+        found = _LISTED.fullmatch(entry)
+        if found is None or not _stays_inside(found[3]):
+            raise _bad_answer("a file in its folder", entry)
         path = PurePosixPath(os.fsdecode(found[3]))
         files[path] = PartFile(path, int(found[1]), float(found[2]))
     return sorted(files.values())
 
 
-def leftovers_in(said: bytes) -> list[Leftover]:
-    """What `delete_part` in `deleting.sh` has printed. The folder is only for the user to read."""
-    folder, _, listing = said.partition(b"\0")
+def _stays_inside(path: bytes) -> bool:
+    """Whether a path is a plain relative one, which can't lead out of its folder."""
+    return {b"", b".", b".."}.isdisjoint(path.split(b"/"))
+
+
+def leftovers_in(answer: bytes) -> list[Leftover]:
+    """Parse the output of `delete_part` in `deleting.sh`. The folder's path is only displayed."""
+    folder, _, listing = answer.partition(b"\0")
     files = files_in(listing)
     return [Leftover(printable(os.fsdecode(folder)), files)] if files else []
 
 
 def digests_in(text: str, num_files: int) -> list[str]:
-    """What `sha256sum` has printed for this many files."""
+    """Parse the output of `sha256sum`, which must have a digest for each of `num_files` files."""
     lines = [_DIGEST.match(line) for line in text.split("\n")[:-1]]
     digests = [line[1] for line in lines if line]
     if len(digests) != num_files:
-        raise _wrong("a digest of each file", text)
+        raise _bad_answer("a digest of each file", text)
     return digests
 
 
 def server_in(text: str) -> tuple[str, int]:
-    """The server's address and port in `$SSH_CONNECTION`. They go into other sites' commands."""
+    """The server's address and port in `$SSH_CONNECTION`, safe to use in other sites' commands."""
     try:
         *_, host, port = text.split()
         address = ipaddress.ip_address(host.partition("%")[0])
         return str(address), int(port)
     except ValueError:
-        raise _wrong("an address and a port", text) from None
+        raise _bad_answer("an address and a port", text) from None
 
 
 def host_keys_in(text: str) -> set[str]:
@@ -120,20 +127,20 @@ def host_keys_in(text: str) -> set[str]:
 
 
 def syncer_in(raw: bytes, run: str) -> Part:
-    """The syncer's `part.json`. Its `table.on`, `places` and store are only what it claims."""
+    """Parse the syncer's `part.json`. Its `table.on`, `places` and store remain unverified."""
     try:
         part = part_in(raw)
         invite = operators_invite(part)
     except (ValueError, KeyError, RecursionError, msgspec.MsgspecError, AccessError) as error:
-        raise _wrong("a syncer's part.json", type(error).__name__) from None  # it has secrets
+        raise _bad_answer("a syncer's part.json", type(error).__name__) from None  # it has secrets
     is_ours = (part.run, invite.run, part.name) == (run, run, SYNCER)
     has_id = _RUN_ID.fullmatch(part.run_id) and invite.run_id == part.run_id
     if not (is_ours and has_id and 0 <= part.port < 2**16):
-        raise _wrong(f"the syncer of run {run!r}", (part.run, part.name))
+        raise _bad_answer(f"the syncer of run {run!r}", (part.run, part.name))
     return part
 
 
 def operators_invite(syncer: Part) -> Invite:
-    """The invite in a syncer's part, with all rights."""
+    """An invite with an operator's rights, signed with the secret in the syncer's part."""
     invite = invite_in(syncer.files[INVITE].encode(), Path(INVITE))
     return invite.with_pass(Secret(syncer.files["keys/secret"]), ANYBODY, Role.OPERATOR)

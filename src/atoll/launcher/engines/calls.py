@@ -1,4 +1,8 @@
-"""Calls the user's own tools, such as ssh and kubectl, and turns their failures into errors."""
+"""Runs the user's own tools, such as ssh and kubectl, and defines the errors of all engines.
+
+These errors quote output from other machines. Terminal control codes are removed from that output,
+so that an error is always safe to print.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,13 @@ from collections.abc import Sequence
 CALL_S = 120.0
 """The time limit of a call that neither copies nor sets up anything."""
 _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff]")
+"""Matches escape sequences, control characters except tabs and line breaks, and surrogates."""
 
 
 class EngineError(ValueError):
-    """An engine can't do what was asked. If a command has failed, `output` has the last lines that
-    it printed, and `exit_code` its exit code.
+    """An engine can't do what was asked.
+
+    If a command has failed, `output` has what it printed, and `exit_code` its exit code.
     """
 
     retryable = False
@@ -29,7 +35,7 @@ class NoModelError(EngineError):
 
 
 class PartError(EngineError):
-    """An error that says which parts it concerns, and their place."""
+    """An error together with the names of the parts (sites or the syncer) and their place."""
 
     def __init__(self, names: str, on: str, error: EngineError) -> None:
         self.names, self.who, self.why = names, f"{names} ({on})", str(error)
@@ -37,7 +43,7 @@ class PartError(EngineError):
 
 
 class SeveralErrors(EngineError):
-    """Several places have a problem. `table` has a row for each."""
+    """Several places have a problem. `table` has one line of text for each."""
 
     def __init__(self, errors: Sequence[PartError]) -> None:
         super().__init__(f"there are {len(errors)} problems, so nothing was started:")
@@ -46,14 +52,17 @@ class SeveralErrors(EngineError):
 
 
 def printable(text: str) -> str:
-    """Text from another machine, without the codes that would give orders to a terminal."""
+    """Remove the codes with which text from another machine could control the terminal."""
     return _CONTROL.sub("", text)
 
 
 def call(
     command: Sequence[str], stdin: bytes = b"", limit_s: float | None = CALL_S
 ) -> subprocess.CompletedProcess[str]:
-    """Run one of the user's tools, and return what it printed."""
+    """Run a command on this machine, and return its exit code and output.
+
+    Raises EngineError if the program is missing, or exceeds `limit_s`. None means no limit.
+    """
     if shutil.which(command[0]) is None:
         raise EngineError(f"this machine has no `{command[0]}`: install it, or add it to PATH")
     try:
@@ -67,7 +76,10 @@ def call(
 
 
 def last_line(text: str) -> str:
-    """The last line that isn't empty, without Atoll's prefix."""
+    """The last line of a command's output, without the prefix "atoll: ", to quote in an error.
+
+    If that line is a "fix:" hint, the line before it is included.
+    """
     lines = text.strip().splitlines()
     if len(lines) > 1 and lines[-1].startswith("  fix: "):
         lines[-2:] = [f"{lines[-2]};{lines[-1][1:]}"]

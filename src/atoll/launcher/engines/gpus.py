@@ -1,18 +1,20 @@
-"""Divides a machine's GPUs among the sites on it. Without that, all would use the first card.
+"""Divides a machine's GPUs among the sites on it. Otherwise all of them would use the first GPU.
 
-A site that asks for a number of gpus gets that many. The others divide the rest:
+The local and SSH engines call `share_gpus`, which sets `CUDA_VISIBLE_DEVICES` for each site. A site
+that asks for a number of GPUs gets that many. The other sites ("-") divide the rest:
 
-    gpus   the sites ask for   they get
+    GPUs    the sites ask for   they get
     8       -, -, -             0,1,2   3,4,5   6,7
     8       2, -                0,1     2,3,4,5,6,7
     2       -, -, -             0       1       0       there are too few, so they share
 
-A site that has the machine to itself and asks for nothing is left alone. A site whose own `env`
-chooses its gpus keeps them to itself.
+A site that is alone on the machine and asks for nothing is left unchanged. A site that chooses GPUs
+in its own `env` keeps them, and the other sites avoid them as long as any GPU is free.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -24,40 +26,41 @@ from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import Part
 
 CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
-"""AMD's gpus obey both, but only the second if that is set."""
+"""AMD's GPUs obey both variables. If both are set, `HIP_VISIBLE_DEVICES` wins."""
 
 
 class Gpus(NamedTuple):
-    """A machine's gpus, and the variables that choose among them."""
+    """A machine's GPUs, by number or UUID, and the environment variables that select them."""
 
     names: Sequence[str]
     variables: Sequence[str] = (CUDA,)
 
     @classmethod
     def listed_in(cls, answer: str) -> Gpus:
-        """Read what `list_gpus.sh` has printed."""
+        """Parse the output of `list_gpus.sh`."""
         return cls(_gpus_in(answer), (HIP, CUDA) if "hip" in answer.split() else (CUDA,))
 
 
 def _gpus_in(text: str) -> list[str]:
-    """Their numbers or UUIDs. `-1` is the customary way to choose none."""
+    """The GPU numbers or UUIDs in a list. `-1`, the usual way to select no GPU, is dropped."""
     words = text.replace(",", " ").split()
     return [word for word in words if re.fullmatch(r"[0-9]+|(GPU|MIG)-[\w/-]+", word)]
 
 
 def gpus_of(part: Part) -> list[str]:
-    """The gpus that a part's variables choose. Empty if they choose none, or don't choose."""
+    """The GPUs that a part's `env` selects; empty if it selects none, or has no such variable."""
     env = part.table.env
     return _gpus_in(env.get(HIP, env.get(CUDA, "")))
 
 
 def share_gpus(parts: Sequence[Part], gpus: Gpus) -> list[Part]:
-    """These parts, with the variables that give each site its own gpus."""
+    """Return the parts (sites and syncer) with the variables that give each site its GPUs."""
     sites = [part for part in parts if not part.is_syncer]
+    # Sites either choose GPUs in their `env`, ask for a number of GPUs, or do neither.
     choosing = [site for site in sites if {CUDA, HIP} & site.table.env.keys()]
     asking = [site for site in sites if site.table.num_gpus and site not in choosing]
     others = [site for site in sites if site not in (*choosing, *asking)]
-    chosen = {card for site in choosing for card in gpus_of(site)}
+    chosen = {gpu for site in choosing for gpu in gpus_of(site)}
     free = [gpu for gpu in gpus.names if gpu not in chosen]
     num_asked = sum(site.table.num_gpus for site in asking)
     if num_asked > len(free):
@@ -78,12 +81,12 @@ def share_gpus(parts: Sequence[Part], gpus: Gpus) -> list[Part]:
 
 
 def _divided(gpus: Sequence[str], num_sites: int) -> list[Sequence[str]]:
-    """Neighbouring gpus stay together, because they often have the fastest links."""
+    """Divide GPUs evenly. Neighbours stay together, because they often have the fastest links."""
     if len(gpus) < num_sites:
         return [[gpus[site % len(gpus)]] for site in range(num_sites)]
     shares = []
     for num_left in range(num_sites, 0, -1):
-        size = -(-len(gpus) // num_left)
+        size = math.ceil(len(gpus) / num_left)
         shares.append(gpus[:size])
         gpus = gpus[size:]
     return shares
@@ -97,7 +100,7 @@ def _with_gpus(part: Part, given: Mapping[str, Sequence[str]], variables: Sequen
 
 
 def describe_gpus(site: Part, neighbours: Sequence[Part]) -> str | None:
-    """For the screen: which gpus a site has, and who else has one of them."""
+    """Text for the user: which GPUs a site has, and which sites share them. None without GPUs."""
     own = gpus_of(site)
     if not own:
         return None

@@ -1,7 +1,11 @@
-"""Parts on this machine. They run in the working folder itself, and keep their files in the run's.
+"""The engine for the place `here`: runs the syncer and sites as processes on this machine.
 
-A part holds a lock on a file for as long as it runs. A tied part stops when the process that
-started it ends, however that happens.
+Each of these *parts* runs in the user's working folder itself, without a copy. Its own files are in
+the run's folder, under `up/here/NAME`. A part holds a file lock for as long as it runs, which is
+how any later command can tell that it is running.
+
+A *tied* part stops when the `atoll up` that started it exits, even after a crash: the part's
+standard input is a pipe from that process, and the part stops when the pipe closes.
 """
 
 from __future__ import annotations
@@ -33,11 +37,11 @@ from atoll.launcher.node.state import STATE
 from atoll.threads import log_crash, new_thread
 
 TAIL_BYTES = 1000
-"""How much of a log to read for each line."""
+"""How many bytes to read from the end of a log for each line that is wanted."""
 
 
 class Here(Engine):
-    """See `Engine`."""
+    """Runs parts on this machine. `Engine` documents the methods."""
 
     poll_s = 0.0
     is_always_paid = True
@@ -47,9 +51,9 @@ class Here(Engine):
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
         self.parts_to_tie: set[str] = set()
-        """The names of the parts to tie to this process."""
+        """The names of the parts that should stop when this process exits."""
         self._tied: dict[str, subprocess.Popen[bytes]] = {}
-        self._parts = folder.root.absolute() / "up" / "here"
+        self._parts_folder = folder.root.absolute() / "up" / "here"
         self._num_sites = 1
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
@@ -60,7 +64,7 @@ class Here(Engine):
         return share_gpus(parts, Gpus.listed_in(listing))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        home = self._parts / part.name
+        home = self._parts_folder / part.name
         home.mkdir(0o700, parents=True, exist_ok=True)
         self.folder.claims.mkdir(exist_ok=True)
         for name, body in part.to_files(None).items():
@@ -72,7 +76,8 @@ class Here(Engine):
             self._run_script(part, "probe")
 
     def _run_script(self, part: Part, mode: str) -> None:
-        command = ["bash", str(self._parts / part.name / SCRIPT), mode]
+        """Run the part's `start.sh` in the mode "check" or "probe", and wait for it."""
+        command = ["bash", str(self._parts_folder / part.name / SCRIPT), mode]
         done = subprocess.run(
             command, env=self._environment(part), capture_output=True, text=True, check=False
         )
@@ -80,16 +85,17 @@ class Here(Engine):
             raise EngineError(last_line(done.stderr), done.stdout + done.stderr, done.returncode)
 
     def start(self, part: Part) -> None:
-        home, log = self._parts / part.name, self.folder.log(part.name)
+        home, log = self._parts_folder / part.name, self.folder.log(part.name)
         is_tied = part.name in self.parts_to_tie
         log.parent.mkdir(parents=True, exist_ok=True)
-        self._forget(part.name)
+        self._close_tie(part.name)
         with (home / "lock").open("w") as lock, log.open("ab") as out:
             fcntl.flock(lock, fcntl.LOCK_EX)
             delete_file(home / "ended")
             delete_file(home / STATE)
             (home / "stamp").write_text(part.stamp)
             # In a session of its own, so that Ctrl-C doesn't end the syncer before the sites.
+            # The script inherits the lock, and holds it until it exits.
             process = subprocess.Popen(
                 ["bash", str(home / SCRIPT), *(["tied"] if is_tied else [])],
                 stdin=subprocess.PIPE if is_tied else subprocess.DEVNULL,
@@ -102,26 +108,35 @@ class Here(Engine):
             (home / "pid").write_text(str(process.pid))
         if is_tied:
             self._tied[part.name] = process
-        new_thread("reaper", process.wait, on_crash=log_crash).start()  # or it leaves a zombie
+        new_thread("reaper", process.wait, on_crash=log_crash).start()  # avoids a zombie
 
     def _environment(self, part: Part) -> dict[str, str]:
+        """The part's environment. Sites divide the CPUs, unless the user sets OMP_NUM_THREADS."""
         threads = max(1, (os.cpu_count() or 1) // self._num_sites)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
-        shared = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
-        ours = {"PATH": path, "ATOLL_IN_PLACE": "1", CLAIMS: str(self.folder.claims.absolute())}
-        return {**shared, **os.environ, **ours}
+        defaults = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
+        overrides = {
+            "PATH": path,
+            "ATOLL_IN_PLACE": "1",
+            CLAIMS: str(self.folder.claims.absolute()),
+        }
+        return {**defaults, **os.environ, **overrides}
 
     def unchecked_states(self) -> dict[str, PartState]:
         found = {}
-        for script in self._parts.glob(f"*/{SCRIPT}"):
+        for script in self._parts_folder.glob(f"*/{SCRIPT}"):
             home = script.parent
-            end = "running" if self._is_running(home.name) else _text(home / "ended").strip()
-            found[home.name] = PartState.of_folder(_text(home / "stamp"), end, _text(home / STATE))
+            end = (
+                "running" if self._is_running(home.name) else _text_or_empty(home / "ended").strip()
+            )
+            found[home.name] = PartState.of_folder(
+                _text_or_empty(home / "stamp"), end, _text_or_empty(home / STATE)
+            )
         return found
 
     def _is_running(self, name: str) -> bool:
         try:
-            with (self._parts / name / "lock").open() as lock:
+            with (self._parts_folder / name / "lock").open() as lock:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
@@ -139,13 +154,14 @@ class Here(Engine):
         for number in (signal.SIGTERM, signal.SIGKILL):
             if self._is_running(name):
                 with suppress(ProcessLookupError, PermissionError, ValueError):
-                    os.killpg(int(_text(self._parts / name / "pid")), number)
+                    os.killpg(int(_text_or_empty(self._parts_folder / name / "pid")), number)
             until_s = time.monotonic() + STOP_S
             while self._is_running(name) and time.monotonic() < until_s:
                 time.sleep(0.05)
-        self._forget(name)
+        self._close_tie(name)
 
-    def _forget(self, name: str) -> None:
+    def _close_tie(self, name: str) -> None:
+        """Close the standard input of a tied part, which makes the part stop."""
         process = self._tied.pop(name, None)
         if process and process.stdin:
             process.stdin.close()
@@ -153,23 +169,23 @@ class Here(Engine):
     def close(self) -> None:
         """Stop the tied parts, the syncer last."""
         # A later `atoll up` may have replaced a part. Then our process has ended.
-        ours = [name for name, process in self._tied.items() if process.returncode is None]
-        if set(ours) - {SYNCER}:
+        running = [name for name, process in self._tied.items() if process.returncode is None]
+        if set(running) - {SYNCER}:
             print("stopping the sites here, once they have sent their work", file=sys.stderr)
-        for name in ours:
+        for name in running:
             if name != SYNCER:
-                self._forget(name)  # so that they all leave at once
-        for name in sorted(ours, key=lambda name: name == SYNCER):
+                self._close_tie(name)  # so that all sites leave at the same time
+        for name in sorted(running, key=lambda name: name == SYNCER):
             self.stop(name)
         for name in list(self._tied):
-            self._forget(name)
+            self._close_tie(name)
 
     def remove(self, name: str) -> list[Leftover]:
-        delete_own(self._parts / name, IN_PART)
+        delete_own(self._parts_folder / name, IN_PART)
         return []  # `RunFolder.delete` reports other files
 
     def unchecked_syncer(self) -> bytes | None:
-        return _text(self._parts / SYNCER / PART).encode()
+        return _text_or_empty(self._parts_folder / SYNCER / PART).encode()
 
     def route_to_syncer(self, port: int, site: Engine) -> Address:
         return Address(LOOPBACK if site is self else socket.gethostname(), port)
@@ -178,7 +194,7 @@ class Here(Engine):
         return nullcontext(Address(LOOPBACK, port))
 
 
-def _text(path: Path) -> str:
+def _text_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except FileNotFoundError:

@@ -1,9 +1,12 @@
-"""Parts as Kubernetes Jobs, through `kubectl`. A part also has Secrets and a headless Service, and
-the syncer a volume for the run's log.
+"""The Kubernetes engine: runs each part (the syncer or a site) as a Job, through `kubectl`.
+
+A part also has Secrets, which hold its files, and a Service, through which its pods are found. If
+the run has no bucket, the syncer gets a persistent volume for the run's log. All these objects have
+the labels `atoll/run` and `atoll/part`, by which the engine finds them again.
 
 The Jobs are plain ones, which queues such as Kueue expect. They have no `podFailurePolicy`, because
-with one the pod of a dead node is never replaced. A pod that a restart won't help therefore exits
-with 0, and leaves its real code in its termination message.
+with such a policy the pod of a dead node is never replaced. So if a restart won't help, the pod
+exits with 0, and leaves its real exit code in its termination message (`k8s_pod.sh`).
 """
 
 from __future__ import annotations
@@ -28,15 +31,17 @@ from atoll.launcher.node.tunnel import Forward
 Manifest = dict[str, Any]
 GPU, GPU_KIND = "nvidia.com/gpu", "nvidia.com/gpu.product"
 CHUNK_BYTES, NUM_CHUNKS = 1_000_000, 8
-"""The working folder travels in Secrets, which hold 1 MiB each."""
+"""The packed working folder is split over several Secrets, which hold 1 MiB each."""
 LOST_S = 10
-"""How long a pod stays on a node that doesn't answer. The default is five minutes."""
-HOPELESS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
+"""How long a pod stays on a node that doesn't answer. Kubernetes' default is five minutes."""
+IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
+NOT_POD_OPTIONS = ("volume", "container", "labels")
+"""These keys of a part's `options` go into other manifests. All others go into the pod's spec."""
 NO_POD = "its Job has no pod: `kubectl describe job` says why"
 
 
 class Kubernetes(Engine):
-    """See `Engine`."""
+    """Runs parts in one namespace of a cluster. `Engine` documents the methods."""
 
     supported_keys = ("image", "options")
 
@@ -52,12 +57,13 @@ class Kubernetes(Engine):
             self._kubectl.append(f"--namespace={namespace}")
 
     def _call(self, *words: str, items: Sequence[Manifest] = ()) -> str:
+        """Run `kubectl`, with the manifests in `items` as its input, and return its output."""
         listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": items}).encode()
         done = call([*self._kubectl, *words], listed if items else b"")
         if done.returncode:
             raise EngineError(
                 f"`kubectl {words[0]}` failed ({last_line(done.stderr)}): check the context, the "
-                "namespace, and your rights there"
+                "namespace, and your rights offered"
             )
         return done.stdout
 
@@ -83,6 +89,7 @@ class Kubernetes(Engine):
         )
 
     def _object(self, kind: str, part: Part, suffix: str = "", **rest: object) -> Manifest:
+        """A manifest with the part's name, labels and stamp. `rest` are its other fields."""
         about = {"name": self._name(part.name) + suffix, "labels": self._labels(part.name)}
         metadata = about | {"annotations": {"atoll/stamp": part.stamp if part.run_id else ""}}
         api = "batch/v1" if kind == "Job" else "v1"
@@ -92,8 +99,8 @@ class Kubernetes(Engine):
         data = {name: base64.b64encode(body).decode() for name, body in files.items()}
         return self._object("Secret", part, suffix, data=data)
 
-    def _lasting(self, part: Part) -> list[Manifest]:
-        """The Service, and the volume if there is one. They outlive the Job."""
+    def _service_and_volume(self, part: Part) -> list[Manifest]:
+        """The part's Service, and its volume claim if it needs one. They outlive the Job."""
         service: Manifest = {"selector": self._labels(part.name)}
         if not part.is_syncer or part.has_store:
             service |= {"clusterIP": "None", "publishNotReadyAddresses": True}
@@ -107,22 +114,24 @@ class Kubernetes(Engine):
         ]
 
     def _job(self, part: Part) -> Manifest:
-        table, name = part.table, self._name(part.name)
-        options = {key: value for key, value in table.options.items() if key != "volume"}
-        first_node = {"name": "MASTER_ADDR", "value": f"{name}-0.{name}"}
-        container = {
-            "name": "atoll",
-            "image": table.image,
-            "command": ["bash", "-c", scripts.program("k8s_pod.sh")],
-            "env": [first_node] if table.nodes > 1 else [],
-            "resources": {"limits": {GPU: table.num_gpus}} if table.num_gpus else {},
-            "volumeMounts": [
-                {"name": "atoll", "mountPath": "/atoll"},
-                {"name": "atoll-files", "mountPath": "/atoll-files"},
-                {"name": "atoll-memory", "mountPath": "/dev/shm"},  # torch needs more than 64 MB
-            ],
+        """The manifest of the part's Job, which has one pod for each node."""
+        labels = part.table.options.get("labels", {}) | self._labels(part.name)
+        spec = {
+            "backoffLimit": 1_000_000,  # every eviction counts as a failure
+            "completionMode": "Indexed",
+            "completions": part.table.nodes,
+            "parallelism": part.table.nodes,
+            "template": {"metadata": {"labels": labels}, "spec": self._pod(part)},
         }
+        job = self._object("Job", part, spec=spec)
+        job["metadata"]["labels"] = labels
+        return job
+
+    def _pod(self, part: Part) -> Manifest:
+        """The spec of the part's pods, with the user's `options` merged in."""
+        table, name = part.table, self._name(part.name)
         chunks = [{"name": f"{name}-{number}", "optional": True} for number in range(NUM_CHUNKS)]
+        secrets = [{"secret": secret} for secret in ({"name": name}, *chunks)]
         has_volume = part.is_syncer and not part.has_store
         disk = {"persistentVolumeClaim": {"claimName": name}} if has_volume else {"emptyDir": {}}
         lost = {"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": LOST_S}
@@ -136,34 +145,37 @@ class Kubernetes(Engine):
             "tolerations": [
                 {"key": f"node.kubernetes.io/{why}", **lost} for why in ("not-ready", "unreachable")
             ],
-            "containers": [_merged(container, options.pop("container", {}))],
+            "containers": [_merged(self._container(part), table.options.get("container", {}))],
             "volumes": [
                 {"name": "atoll", **disk},
                 {"name": "atoll-memory", "emptyDir": {"medium": "Memory"}},
-                {
-                    "name": "atoll-files",
-                    "projected": {
-                        "sources": [{"secret": secret} for secret in ({"name": name}, *chunks)]
-                    },
-                },
+                {"name": "atoll-files", "projected": {"sources": secrets}},
             ],
         }
-        labels = options.pop("labels", {}) | self._labels(part.name)
-        spec = {
-            "backoffLimit": 1_000_000,  # every eviction counts as a failure
-            "completionMode": "Indexed",
-            "completions": table.nodes,
-            "parallelism": table.nodes,
-            "template": {"metadata": {"labels": labels}, "spec": _merged(pod, options)},
+        options = {key: value for key, value in table.options.items() if key not in NOT_POD_OPTIONS}
+        merged: Manifest = _merged(pod, options)
+        return merged
+
+    def _container(self, part: Part) -> Manifest:
+        table, name = part.table, self._name(part.name)
+        first_node = {"name": "MASTER_ADDR", "value": f"{name}-0.{name}"}
+        return {
+            "name": "atoll",
+            "image": table.image,
+            "command": ["bash", "-c", scripts.program("k8s_pod.sh")],
+            "env": [first_node] if table.nodes > 1 else [],
+            "resources": {"limits": {GPU: table.num_gpus}} if table.num_gpus else {},
+            "volumeMounts": [
+                {"name": "atoll", "mountPath": "/atoll"},
+                {"name": "atoll-files", "mountPath": "/atoll-files"},
+                {"name": "atoll-memory", "mountPath": "/dev/shm"},  # torch needs more than 64 MB
+            ],
         }
-        job = self._object("Job", part, spec=spec)
-        job["metadata"]["labels"] = labels
-        return job
 
     def render(self, part: Part) -> str:
         script = {SCRIPT: part.to_files(None)[SCRIPT].decode()}
         items = [
-            *self._lasting(part),
+            *self._service_and_volume(part),
             self._object("Secret", part, stringData=script),
             self._job(part),
         ]
@@ -178,10 +190,11 @@ class Kubernetes(Engine):
                 raise EngineError(f"{part.name} needs an image with Bash and Atoll: set `image`")
             trial = _merged(self._job(part), {"metadata": {"name": f"{self._name(part.name)}-try"}})
             self._apply([trial], "--dry-run=server")
-            self._check_room(part)
+            self._check_capacity(part)
         return list(parts)
 
-    def _check_room(self, part: Part) -> None:
+    def _check_capacity(self, part: Part) -> None:
+        """Raise EngineError if a pod would wait forever for a volume or for GPUs."""
         table = part.table
         nodes = classes = None
         with suppress(EngineError):  # many users may only see their own namespace
@@ -194,22 +207,10 @@ class Kubernetes(Engine):
                 'set [syncer] options.volume.storageClassName = "NAME"'
             )
         if nodes is not None:
-            kinds = [node["metadata"]["labels"].get(GPU_KIND, "") for node in nodes]
-            counts = [int(node["status"]["allocatable"].get(GPU, 0)) for node in nodes]
-            num_fitting = sum(
-                count // table.num_gpus
-                for kind, count in zip(kinds, counts, strict=True)
-                if table.gpu_kind in ("", kind)
-            )
-            if num_fitting < table.nodes:
-                there = {f"{kind}:{n}".lstrip(":") for kind, n in zip(kinds, counts, strict=True)}
-                raise EngineError(
-                    f"{part.name} needs {table.nodes} x gpus = {table.gpus}, but the nodes have "
-                    f"{', '.join(sorted(there))}: ask for less, or set autoscales = true"
-                )
+            _check_gpus(part, nodes)
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        items = [*self._lasting(part), self._secret(part, "", part.to_files(None))]
+        items = [*self._service_and_volume(part), self._secret(part, "", part.to_files(None))]
         if work is not None:
             if len(work) > NUM_CHUNKS * CHUNK_BYTES:
                 raise EngineError(
@@ -244,7 +245,7 @@ class Kubernetes(Engine):
         return found
 
     def _node_state(self, pods: Sequence[Manifest]) -> NodeState:
-        """The state of a Job's first node. Without the right to `exec`, it stays unknown."""
+        """The state of a Job's first node. It stays unknown if the user may not `kubectl exec`."""
         for pod in pods:
             if pod["status"]["phase"] == "Running" and _rank_of(pod) == 0 and not _is_deleted(pod):
                 read = ["exec", pod["metadata"]["name"], "--", "cat", f"/atoll/part/{STATE}"]
@@ -258,7 +259,7 @@ class Kubernetes(Engine):
         newest = {_rank_of(pod): pod["metadata"]["name"] for pod in pods}
         calls = ([*self._kubectl, "logs", f"--tail={num_lines}", newest[n]] for n in sorted(newest))
         logs = [call(command).stdout for command in calls]
-        return "".join(reversed(logs))  # the first node's last
+        return "".join(reversed(logs))  # the first node's log comes last, where the user sees it
 
     def stop(self, name: str) -> None:
         # The pod of a dead node would never go away, so don't wait for pods that were evicted.
@@ -282,12 +283,14 @@ class Kubernetes(Engine):
         )
         return base64.b64decode(json.loads(text)["data"][PART]) if text else None
 
-    def syncer_options(self, of_site: dict[str, object]) -> dict[str, object]:
-        """Such as volumes and pull secrets, but not the GPUs."""
-        container = of_site.get("container")
+    def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:
+        """The site's options, such as volumes and pull secrets, but not its `resources`."""
+        container = site_options.get("container")
         if not isinstance(container, dict):
-            return of_site
-        return of_site | {"container": {k: v for k, v in container.items() if k != "resources"}}
+            return site_options
+        return site_options | {
+            "container": {k: v for k, v in container.items() if k != "resources"}
+        }
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         if not isinstance(site, Kubernetes) or site.context != self.context:
@@ -303,8 +306,26 @@ class Kubernetes(Engine):
             yield Address(LOOPBACK, local)
 
 
+def _check_gpus(part: Part, nodes: Sequence[Manifest]) -> None:
+    """Raise EngineError if the cluster's nodes could never fit all of the part's pods."""
+    table = part.table
+    kinds = [node["metadata"]["labels"].get(GPU_KIND, "") for node in nodes]
+    counts = [int(node["status"]["allocatable"].get(GPU, 0)) for node in nodes]
+    num_fitting = sum(
+        count // table.num_gpus
+        for kind, count in zip(kinds, counts, strict=True)
+        if table.gpu_kind in ("", kind)
+    )
+    if num_fitting < table.nodes:
+        offered = {f"{kind}:{n}".lstrip(":") for kind, n in zip(kinds, counts, strict=True)}
+        raise EngineError(
+            f"{part.name} needs {table.nodes} x gpus = {table.gpus}, but the nodes have "
+            f"{', '.join(sorted(offered))}: ask for less, or set autoscales = true"
+        )
+
+
 def _state_of(owner: Manifest, pods: Sequence[Manifest], stamp: str) -> PartState:
-    """The state of a part, from its Job and that Job's pods."""
+    """The state of a part. `owner` is its Job, or its Service if it has no Job."""
     if owner["kind"] != "Job":
         return PartState("stopped", stamp)
     pods = [pod for pod in pods if not _is_deleted(pod)]
@@ -313,10 +334,11 @@ def _state_of(owner: Manifest, pods: Sequence[Manifest], stamp: str) -> PartStat
         for pod in pods
         for container in pod["status"].get("containerStatuses", [])
     ]
-    if any(state.get("terminated", {}).get("message", "").strip() == "2" for state in states):
+    exit_codes = [state.get("terminated", {}).get("message", "").strip() for state in states]
+    if "2" in exit_codes:  # from `k8s_pod.sh`: a restart won't help
         return PartState("failed", stamp)
     for waiting in (state.get("waiting", {}) for state in states):
-        if waiting.get("reason") in HOPELESS:
+        if waiting.get("reason") in IMAGE_ERRORS:
             return PartState("failed", stamp, f"{waiting.get('message')}: correct its `image`")
     if owner["status"].get("succeeded", 0) >= owner["spec"]["completions"]:
         return PartState("over", stamp)
@@ -330,7 +352,8 @@ def _state_of(owner: Manifest, pods: Sequence[Manifest], stamp: str) -> PartStat
     if owner["spec"].get("suspend"):
         return PartState("waiting", stamp, "in a queue")
     if owner["status"].get("failed"):
-        # The pause doubles with each eviction. Without a stamp, `atoll up` replaces the Job.
+        # Kubernetes doubles its pause with each eviction. The empty stamp makes `atoll up` treat
+        # the Job as outdated and replace it, which is faster.
         return PartState("waiting", "", "for Kubernetes to replace its pod")
     return PartState("running", stamp, NO_POD)
 
@@ -344,12 +367,12 @@ def _rank_of(pod: Manifest) -> int:
 
 
 def _is_default_class(storage: Manifest) -> bool:
-    notes = storage["metadata"].get("annotations", {})
-    return bool(notes.get("storageclass.kubernetes.io/is-default-class") == "true")
+    annotations = storage["metadata"].get("annotations", {})
+    return bool(annotations.get("storageclass.kubernetes.io/is-default-class") == "true")
 
 
 def _merged(ours: Any, theirs: Any) -> Any:
-    """Our manifest with the user's additions. Tables are merged, and lists are joined."""
+    """Our manifest with the user's additions. Dicts are merged, and lists are concatenated."""
     if isinstance(ours, dict) and isinstance(theirs, dict):
         return ours | {key: _merged(ours.get(key), value) for key, value in theirs.items()}
     return ours + theirs if isinstance(ours, list) and isinstance(theirs, list) else theirs

@@ -1,7 +1,10 @@
-"""The files in a part's folder on another machine: lists them, downloads them, or deletes them.
+"""Lists, downloads and deletes the files of a part (the syncer or a site) on another machine.
 
-This only needs Bash and GNU's tools there. So it works when the setup command no longer does, and
-with any version of Atoll.
+`atoll down` uses this to fetch the model and the sites' results. It deletes the originals
+afterwards, so a download only counts once its SHA-256 digest matches. No local file is overwritten.
+
+The other machine only needs Bash and GNU's tools (`part_files.sh`). So this works even if the setup
+command no longer does, and with any version of Atoll.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ from atoll.launcher.scripts import function_call
 
 CHUNK_BYTES = 1 << 20
 RESERVE_BYTES = 5 * 10**9
-"""Downloads leave this much of a disk free, or a tenth of a small one."""
+"""Downloads leave this much of the disk free, or a tenth of the disk if that is less."""
 
 
 def spare_bytes(path: Path) -> int:
-    """How much may be downloaded to the disk on which this path is, or will be."""
+    """How many bytes may be downloaded to `path`, which doesn't have to exist yet."""
     existing = next(folder for folder in (path, *path.absolute().parents) if folder.exists())
     disk = shutil.disk_usage(existing)
     return max(0, disk.free - min(RESERVE_BYTES, disk.total // 10))
@@ -44,7 +47,7 @@ class PartFiles:
         return files_in(self._shell.read(_code_for("list_new_files"), self._name))
 
     def non_results(self) -> set[PurePosixPath]:
-        """The files that are Atoll's or belong to the working copy, and so aren't results."""
+        """The files that belong to Atoll, or to the uploaded working folder and its setup."""
         code = _code_for("list_files_that_are_no_results", REMOTE_NAMES)
         names = self._shell.read(code, self._name).split(b"\0")
         return {PurePosixPath(os.fsdecode(name)) for name in names}
@@ -55,25 +58,28 @@ class PartFiles:
         return bool(self._shell.run(code, self._name).strip())
 
     def download(self, targets: Mapping[PartFile, Path]) -> set[PartFile]:
-        """Copy files to this machine, and return those that are now here and verified.
+        """Copy each file to its target path, and return the files whose copies are verified.
 
-        This overwrites nothing. A target that exists only counts if it has the same contents.
+        This overwrites nothing. A target that already exists counts only if it has the same
+        contents.
         """
         if not targets:
             return set()
         paths = [file.path for file in targets]
         code = _code_for("print_digests")
-        said = self._shell.run(code, self._name, _joined(paths), is_slow=True)
-        digests = dict(zip(targets, digests_in(said, len(targets)), strict=True))
-        due = {file: target for file, target in targets.items() if not os.path.lexists(target)}
-        here = [file for file, target in targets.items() if target.is_file()]
-        same = {file for file in here if digest_of(targets[file]) == digests[file]}
-        return same | self._copy(due, digests) if due else same
+        output = self._shell.run(code, self._name, _names_for_xargs(paths), is_slow=True)
+        digests = dict(zip(targets, digests_in(output, len(targets)), strict=True))
+        missing = {file: target for file, target in targets.items() if not os.path.lexists(target)}
+        existing = [file for file, target in targets.items() if target.is_file()]
+        verified = {file for file in existing if digest_of(targets[file]) == digests[file]}
+        if missing:
+            verified |= self._copy(missing, digests)
+        return verified
 
     def _copy(
         self, targets: Mapping[PartFile, Path], digests: Mapping[PartFile, str]
     ) -> set[PartFile]:
-        """A file only gets its name once it is whole and verified."""
+        """Download files in one stream. Each is moved to its target once it is verified."""
         folder = Path(os.path.commonpath([target.parent for target in targets.values()]))
         num_bytes = sum(file.num_bytes for file in targets)
         if num_bytes > spare_bytes(folder):
@@ -84,7 +90,9 @@ class PartFiles:
         code = _code_for("print_contents")
         with (
             TemporaryDirectory(prefix=".atoll-", dir=folder) as drafts,
-            self._shell.stream(code, self._name, _joined(file.path for file in targets)) as output,
+            self._shell.stream(
+                code, self._name, _names_for_xargs(file.path for file in targets)
+            ) as output,
         ):
             draft, copied = Path(drafts, "draft"), set()
             for file, target in targets.items():
@@ -93,7 +101,8 @@ class PartFiles:
                     raise EngineError(
                         f"{file.path} has changed or was damaged on its way: try again"
                     )
-                # Two files may have the same name here: `../a`, and the command's own `outside/a`.
+                # Two files may have the same target: the command's `../a` is saved as `outside/a`,
+                # and it may have written an `outside/a` too. Then the first one stays.
                 with suppress(FileExistsError, NotADirectoryError):
                     target.parent.mkdir(parents=True, exist_ok=True)
                     if not os.path.lexists(target):
@@ -102,17 +111,17 @@ class PartFiles:
         return copied
 
     def delete_fetched(self, paths: Iterable[PurePosixPath]) -> None:
-        """Delete files whose copies are verified, or aren't wanted."""
+        """Delete remote files whose copies are verified, or that the user doesn't want."""
         code = _code_for("delete_fetched_files")
-        self._shell.run(code, self._name, _joined(paths), is_slow=True)
+        self._shell.run(code, self._name, _names_for_xargs(paths), is_slow=True)
 
 
 def _code_for(function: str, *arguments: str) -> str:
     return function_call("part_files.sh", function, *arguments)
 
 
-def _joined(paths: Iterable[PurePosixPath]) -> bytes:
-    """For `xargs -0`. Without the "./", a file called "-" would mean standard input."""
+def _names_for_xargs(paths: Iterable[PurePosixPath]) -> bytes:
+    """Encode paths for `xargs -0`. Without the "./", the name "-" would mean standard input."""
     return b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths)
 
 

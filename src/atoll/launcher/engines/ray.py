@@ -1,8 +1,10 @@
-"""Parts on a Ray cluster, as detached actors (`ray_actors.py`).
+"""The Ray engine: runs each part (the syncer or a site) under a detached actor.
 
-This uses Ray's client and not its Jobs, because a job's environment shows in `ps` and on the
-dashboard. Secrets travel as the arguments of a call instead. Without a store, the syncer stays on
-the head node, which has a fixed address and a disk.
+The actors are in `ray_actors.py`. Each has its part's name, in a Ray namespace for the run.
+
+This uses Ray's client and not Ray jobs, because a Ray job's environment shows in `ps` and on Ray's
+dashboard. Secrets travel as the arguments of a call instead. If the run has no bucket or shared
+folder, the syncer stays on the head node, which has a fixed address and a disk.
 """
 
 from __future__ import annotations
@@ -30,15 +32,16 @@ from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.scripts import function_call
 
 HEAD = "node:__internal_head__"
+"""The resource that only Ray's head node has."""
 CLIENT_PORT = 10001
-LITTLE = 0.001
-"""An amount of a resource that only says where to run."""
+TINY_AMOUNT = 0.001
+"""Requesting this much of a resource selects a node that has it, without using it up."""
 TRIES, ANSWER_S = 3, 45.0
-"""How often to ask the head for a session, and how long to wait each time."""
+"""How often to try connecting to the head node, and how long to wait each time."""
 
 
 class Ray(Engine):
-    """See `Engine`."""
+    """Runs parts on a Ray cluster. `Engine` documents the methods."""
 
     supported_keys = ("options",)
 
@@ -52,13 +55,13 @@ class Ray(Engine):
 
     @contextmanager
     def _ray(self) -> Iterator[Any]:
-        """The module `ray`, connected to this cluster. Its errors become ours."""
+        """Yield the module `ray`, connected to this cluster. Ray's errors become EngineError."""
         try:
             import ray
         except ImportError as error:
             raise EngineError("this machine has no Ray: run pip install 'ray[client]'") from error
         try:
-            with self._lock:  # two threads that enter a client's context get each other's
+            with self._lock:  # Ray's client contexts aren't thread-safe
                 if self._context is None:
                     self._context = self._connect(ray)
                 with self._context if self._host else nullcontext():
@@ -73,12 +76,14 @@ class Ray(Engine):
             ) from error
 
     def _connect(self, ray: Any) -> Any:
+        """Connect to the cluster, and return Ray's context."""
         ray.cloudpickle.register_pickle_by_value(ray_actors)
         ray.cloudpickle.register_pickle_by_value(threads)
         quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
         if not self._host:
             return ray.init("auto", namespace=f"atoll-{self.run}", **quiet)
-        socket.create_connection((self._host, int(self._port)), CONNECT_S).close()  # fails sooner
+        # With a wrong address, this fails much sooner than `ray.init` would.
+        socket.create_connection((self._host, int(self._port)), CONNECT_S).close()
         address = f"ray://{self._host}:{self._port}"
         answers = queue.SimpleQueue[Any]()
 
@@ -86,7 +91,7 @@ class Ray(Engine):
             namespace = f"atoll-{self.run}"
             answers.put(ray.init(address, namespace=namespace, allow_multiple=True, **quiet))
 
-        # Now and then the head fails to start its server for a client, which then hangs for ever.
+        # Now and then the head fails to start its server for a client, which then hangs forever.
         for _ in range(TRIES):
             threads.new_thread("ray", connect, on_crash=answers.put).start()
             with suppress(queue.Empty):
@@ -102,21 +107,21 @@ class Ray(Engine):
             context.disconnect()
 
     def _ask(self, name: str, method: str, *arguments: object) -> Any:
-        """Call a part's actor. None if there is none."""
+        """Call a method of the part's actor, and return its result; None if there is no actor."""
         with self._ray() as ray:
             if name not in ray.util.list_named_actors():
                 return None
             answer = getattr(ray.get_actor(name), method).remote(*arguments)
-            return ray.get(answer, timeout=5 * CALL_S)  # a new actor starts first
+            return ray.get(answer, timeout=5 * CALL_S)  # a new actor needs time to start
 
     def _bundles(self, part: Part) -> list[dict[str, float]]:
-        """The resources for each node."""
+        """The bundles of the part's placement group: the resources for each of its nodes."""
         table, is_on_head = part.table, part.is_syncer and not part.has_store
-        bundle = {HEAD: LITTLE} if is_on_head else {"CPU": 1.0}
+        bundle = {HEAD: TINY_AMOUNT} if is_on_head else {"CPU": 1.0}
         if table.num_gpus:
             bundle["GPU"] = table.num_gpus
         if table.gpu_kind:
-            bundle[f"accelerator_type:{table.gpu_kind}"] = LITTLE
+            bundle[f"accelerator_type:{table.gpu_kind}"] = TINY_AMOUNT
         return [bundle | table.options] * table.nodes
 
     def _nodes(self) -> list[Any]:
@@ -129,12 +134,12 @@ class Ray(Engine):
             bundle = self._bundles(part)[0]
             if not all(type(amount) in (int, float) for amount in bundle.values()):
                 raise EngineError(f"{part.name}: options are resources, as in {{ CPU = 8 }}")
-            num_able = sum(
+            num_fitting = sum(
                 all(node.get(key, 0) >= n for key, n in bundle.items()) for node in nodes
             )
-            if num_able < part.table.nodes and not part.table.autoscales:
+            if num_fitting < part.table.nodes and not part.table.autoscales:
                 raise EngineError(
-                    f"{part.name} needs {part.table.nodes} x {bundle}, but {num_able} nodes have "
+                    f"{part.name} needs {part.table.nodes} x {bundle}, but {num_fitting} nodes have "
                     "that: ask for less (see `ray status`), or set autoscales = true"
                 )
         return list(parts)
@@ -149,7 +154,7 @@ class Ray(Engine):
                     name=part.name,
                     lifetime="detached",
                     num_cpus=0,
-                    resources={HEAD: LITTLE},
+                    resources={HEAD: TINY_AMOUNT},
                     max_concurrency=4,
                 )
                 actor.remote(self.run, part.name, STOP_S)
@@ -179,17 +184,18 @@ class Ray(Engine):
     def remove(self, name: str) -> list[Leftover]:
         nodes = self._nodes()
         with self._ray() as ray:
-            from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
+            from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
             bash = ray.remote(ray_actors.run_bash)
             code = function_call("folders.sh", "select_part", self.run, name)
             code += function_call("deleting.sh", "delete_part_and_log", REMOTE_NAMES)
             left = []
-            for node in nodes:  # in turn, because they may share a home folder
-                there = bash.options(num_cpus=0, scheduling_strategy=On(node["NodeID"], soft=True))
-                for folder, files in leftovers_in(ray.get(there.remote(code), timeout=5 * CALL_S)):
+            for node in nodes:  # one by one, because they may share a home folder
+                on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=True)
+                task = bash.options(num_cpus=0, scheduling_strategy=on_node).remote(code)
+                for folder, files in leftovers_in(ray.get(task, timeout=5 * CALL_S)):
                     left.append(Leftover(f"{node['NodeManagerAddress']}:{folder}", files))
-            with suppress(ValueError):  # it is gone already
+            with suppress(ValueError):  # the actor is gone already
                 ray.kill(ray.get_actor(name))
         return left
 

@@ -1,8 +1,11 @@
-"""The Ray actors that keep a part running. Ray gets their code and `atoll.threads` by value.
-They use nothing else of ours, because the part's setup may be what installs Atoll.
+"""The Ray actors that keep a part (the syncer or a site) running, for the engine in `ray.py`.
 
-A `PartActor` lives on the head node. It reserves the part's nodes and starts a `NodeActor` on each.
-If one of them fails or is lost, it starts over, with whichever nodes there are by then.
+A `PartActor` lives on the head node. It reserves the part's nodes as a placement group, and starts
+a `NodeActor` on each, which runs the part's `start.sh`. If a script fails or a node is lost, the
+`PartActor` starts over, with whichever nodes the cluster has by then.
+
+Atoll may not be installed on the cluster until the part's setup has run. So this module and
+`atoll.threads` are pickled by value, and must not import anything else from Atoll.
 """
 
 from __future__ import annotations
@@ -23,34 +26,35 @@ KEPT_LINES = 5000
 
 
 def run_bash(code: str) -> bytes:
-    """Run code on this node, and return what it has printed."""
+    """Run Bash code on this node, and return what it has printed."""
     return subprocess.run(["bash", "-c", code], stdout=subprocess.PIPE, check=True).stdout
 
 
 class NodeActor:
-    """Runs a part's script on one node. The script stops if this actor dies."""
+    """Runs a part's `start.sh` on one node. The script stops if this actor dies."""
 
     def address(self) -> str:
-        """This node's address."""
+        """This node's IP address."""
         import ray
 
         return str(ray.util.get_node_ip_address())
 
     def begin(self, run: str, name: str, files: dict[str, bytes], env: dict[str, str]) -> None:
-        """Write the files, and start the script."""
+        """Write the part's files into `~/.atoll/RUN/NAME`, and start the script."""
         import ray
 
         home = Path.home() / ".atoll" / run / name
         home.mkdir(0o700, parents=True, exist_ok=True)
         for file, body in files.items():
             (home / file).write_bytes(body)
-        # The syncer connects to Ray for its mergers, and mustn't be taken for this worker.
-        own = {
+        # The syncer may connect to Ray itself, to start its mergers as actors. With these two
+        # variables, Ray would mistake it for this worker process.
+        inherited = {
             key: value
             for key, value in os.environ.items()
             if key not in ("RAY_JOB_ID", "RAY_RAYLET_PID")
         }
-        own["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
+        inherited["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
         self._state_file = home / "state.json"
         self._log = (home / "log").open("a+b")
         self._read_bytes = self._log.tell()
@@ -59,12 +63,15 @@ class NodeActor:
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=self._log,
-            env=own | env | {"ATOLL_CAN_MOVE": "1"},
+            env=inherited | env | {"ATOLL_CAN_MOVE": "1"},
             start_new_session=True,
         )
 
     def poll(self, has_to_stop: bool) -> tuple[int | None, str, str]:
-        """The script's exit code, what it has printed since the last call, and the node's state."""
+        """Return the script's exit code (None while it runs), its new output, and `state.json`.
+
+        With `has_to_stop`, this first closes the script's standard input, which makes it stop.
+        """
         assert self._process.stdin is not None
         if has_to_stop:
             self._process.stdin.close()
@@ -78,7 +85,7 @@ class NodeActor:
 
 
 class PartActor:
-    """Holds a part's files, its state and the end of its log."""
+    """Restarts a part until it is done, and holds its files, its state and its recent log."""
 
     def __init__(self, run: str, name: str, stop_s: float) -> None:
         self._run, self._name, self._stop_s = run, name, stop_s
@@ -93,11 +100,11 @@ class PartActor:
         self._files.update(files)
 
     def read(self, file: str) -> bytes:
-        """One of the files."""
+        """The contents of a file that `prepare` has stored."""
         return self._files[file]
 
     def state(self) -> tuple[str, str, str]:
-        """The phase, the stamp, and the state of the first node."""
+        """The `phase` and `stamp` for a `PartState`, and the first node's `state.json`."""
         return self._phase, self._stamp, self._node_state
 
     def logs(self, num_lines: int) -> str:
@@ -109,7 +116,9 @@ class PartActor:
         if self._thread is None or not self._thread.is_alive():
             self._stopping.clear()
             self._phase, self._stamp, self._node_state = "running", stamp, ""
-            self._thread = new_thread("keep", lambda: self._keep(bundles), on_crash=self._crashed)
+            self._thread = new_thread(
+                "keep", lambda: self._keep_running(bundles), on_crash=self._crashed
+            )
             self._thread.start()
 
     def stop(self) -> None:
@@ -122,10 +131,11 @@ class PartActor:
         self._lines.append(f"atoll: can't keep {self._name} running: {error!r}\n")
         self._phase = "stopped"
 
-    def _keep(self, bundles: list[dict[str, float]]) -> None:
+    def _keep_running(self, bundles: list[dict[str, float]]) -> None:
         import ray
 
         code = None
+        # Exit code 0 means that the part is done, and 2 that a restart won't help.
         while code not in (0, 2) and not self._stopping.wait(POLL_S):
             group = ray.util.placement_group(bundles, "STRICT_SPREAD")
             try:
@@ -136,18 +146,20 @@ class PartActor:
             except ray.exceptions.RayError as error:
                 self._lines.append(f"atoll: a node is lost ({error}); starting again\n")
             finally:
-                ray.util.remove_placement_group(group)  # ends its actors
+                ray.util.remove_placement_group(group)  # this also ends the NodeActors
         self._phase = {0: "over", 2: "failed"}.get(code, "stopped")  # type: ignore[arg-type]
 
     def _run_on(self, group: Any, bundles: list[dict[str, float]]) -> int | None:
-        """Run the script on all nodes. If it fails on one, stop the others."""
+        """Run the script once on all nodes of a placement group, and return its exit code."""
         import ray
-        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy as Within
+        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         nodes = [
             ray.remote(NodeActor)
             .options(
-                num_cpus=0, num_gpus=bundle.get("GPU", 0), scheduling_strategy=Within(group, rank)
+                num_cpus=0,
+                num_gpus=bundle.get("GPU", 0),
+                scheduling_strategy=PlacementGroupSchedulingStrategy(group, rank),
             )
             .remote()
             for rank, bundle in enumerate(bundles)
@@ -156,6 +168,15 @@ class PartActor:
         for rank, node in enumerate(nodes):
             env = {"NODE_RANK": str(rank), "MASTER_ADDR": master} if len(nodes) > 1 else {}
             ray.get(node.begin.remote(self._run, self._name, self._files, env))
+        return self._poll_until_exit(nodes)
+
+    def _poll_until_exit(self, nodes: list[Any]) -> int | None:
+        """Collect the nodes' output until all have exited. If one fails, stop the others.
+
+        Returns 2 if any node has exited with 2, and otherwise the first node's exit code.
+        """
+        import ray
+
         codes: list[int | None] = [None]
         until_s = float("inf")
         while None in codes and time.monotonic() < until_s:
@@ -164,8 +185,8 @@ class PartActor:
             if has_to_stop:
                 until_s = min(until_s, time.monotonic() + self._stop_s)
             polls = ray.get([node.poll.remote(has_to_stop) for node in nodes])
-            codes = [code for code, _, _ in polls]
-            self._node_state = polls[0][2]
-            for _, text, _ in reversed(polls):
-                self._lines.extend(text.splitlines(keepends=True))
+            codes, outputs, states = map(list, zip(*polls, strict=True))
+            self._node_state = states[0]
+            for output in reversed(outputs):  # the first node's lines come last
+                self._lines.extend(output.splitlines(keepends=True))
         return 2 if 2 in codes else codes[0]

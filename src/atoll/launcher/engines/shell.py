@@ -1,7 +1,10 @@
-"""A machine that runs our shell code, and the folders of a run's parts on it: `~/.atoll/RUN/PART`.
+"""Runs Bash code on one machine, through `ssh` or locally, for the SSH and Slurm engines.
 
-SSH and Slurm share this. Code and data travel on standard input, so that no secret shows in `ps`,
-and so that it doesn't matter which shell the user logs in with.
+Each *part* of a run (the syncer or a site) has the folder `~/.atoll/RUN/PART` on that machine.
+Before the caller's code runs, `$run` and `$part` are set to the run's and the part's folder.
+
+Code and data travel on standard input, separated by a zero byte (`read_code.sh`). That way no
+secret shows in `ps`, and it doesn't matter which login shell the user has.
 """
 
 from __future__ import annotations
@@ -27,21 +30,22 @@ from atoll.launcher.scripts import function_call, one_line
 from atoll.launcher.working_folder import pack_private
 
 BEGIN = "--- atoll ---"
-"""What comes before this line was printed by the user's login scripts."""
+"""Printed before our code runs. Earlier output is from the user's login scripts, and is dropped."""
 SSH_FAILED = 255
-LONGEST_BYTES = 1 << 28
-"""The limit for a listing: some millions of files."""
+"""The exit code of `ssh` if it can't log in."""
+MAX_LISTING_BYTES = 1 << 28
+"""The most output that `Shell.read` accepts: a listing of some millions of files."""
 _LOGIN = re.compile(r"(?P<login>([\w.][\w.@-]*@)?\w[\w.-]*)(:(?P<port>[0-9]{1,5}))?")
 
 
 class Shell:
-    """`login` is [USER@]HOST[:PORT], or empty for this machine."""
+    """One machine. `login` is [USER@]HOST[:PORT], or empty for this machine."""
 
     def __init__(self, login: str, run: str, folder: RunFolder) -> None:
         self.login, self._run, self._folder = login, run, folder
-        self._notes = folder.chosen_folders / f"at-{login}"
+        self._chosen_folders = folder.chosen_folders / f"at-{login}"
         self.to: list[str] = []
-        """The arguments that tell ssh where to go."""
+        """The destination, as arguments for `ssh`; empty for this machine."""
         if login:
             found = _LOGIN.fullmatch(login)
             if found is None:
@@ -50,36 +54,39 @@ class Shell:
             self.to = [*port, found["login"]]
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
-        """Run Bash code, and return its output. `$run` and `$part` are the folders."""
+        """Run Bash code for the part `name`, with `data` as its input, and return its output.
+
+        Raises EngineError if the code fails. With `is_slow`, there is no time limit.
+        """
         done = call(self._command, self._input(code, name, data), None if is_slow else CALL_S)
         _, has_begun, output = done.stdout.partition(f"{BEGIN}\n")
-        self._check(done.returncode if has_begun else SSH_FAILED, output, done.stderr)
+        self._raise_if_failed(done.returncode if has_begun else SSH_FAILED, output, done.stderr)
         return output
 
     def read(self, code: str, name: str) -> bytes:
-        """Like `run`, for output that isn't text."""
+        """Run Bash code for the part `name`, and return its output as bytes."""
         with self.stream(code, name) as output:
-            said = output.read(LONGEST_BYTES)
+            text = output.read(MAX_LISTING_BYTES)
             if output.read(1):
                 raise EngineError("its list of files is too long: move some of them away")
-        return said
+        return text
 
     @contextmanager
     def stream(self, code: str, name: str, data: bytes = b"") -> Iterator[IO[bytes]]:
-        """Like `run`, for output that is large. Errors are raised after the block."""
-        # Pipes would block the code while we only read its output.
-        with TemporaryFile() as given, TemporaryFile() as errors:
-            given.write(self._input(code, name, data))
-            given.seek(0)
+        """Run Bash code, and yield its output as a stream. Errors are raised after the block."""
+        # Input and errors use files: a full pipe would block the code while we read its output.
+        with TemporaryFile() as stdin, TemporaryFile() as errors:
+            stdin.write(self._input(code, name, data))
+            stdin.seek(0)
             with subprocess.Popen(
-                self._command, stdin=given, stdout=subprocess.PIPE, stderr=errors
+                self._command, stdin=stdin, stdout=subprocess.PIPE, stderr=errors
             ) as process:
                 assert process.stdout is not None
                 has_begun = f"{BEGIN}\n".encode() in process.stdout  # this reads up to that line
                 yield process.stdout
             errors.seek(0)
-            said = errors.read().decode(errors="replace")
-        self._check(process.returncode if has_begun else SSH_FAILED, "", said)
+            text = errors.read().decode(errors="replace")
+        self._raise_if_failed(process.returncode if has_begun else SSH_FAILED, "", text)
 
     @property
     def _command(self) -> list[str]:
@@ -89,28 +96,32 @@ class Shell:
         return remote if self.to else ["bash", "-c", read_code]
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
+        """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
         select_part = function_call("folders.sh", "select_part", self._run, name)
-        lines = ["echo", f"echo {quote(BEGIN)}", select_part, *self._relink(), code]
+        lines = ["echo", f"echo {quote(BEGIN)}", select_part, *self._code_to_restore_links(), code]
         return "\n".join(lines).encode() + b"\0" + data
 
-    def _relink(self) -> Iterator[str]:
-        """Code that restores the links to the parts that have a `folder` of their own. A rented
-        machine may come back with an empty home, while that volume is intact.
-        """
-        for note in self._notes.glob("*.folder"):
-            homes = self._homes(note.read_text(encoding="utf-8"), note.stem)
-            yield function_call("folders.sh", "restore_link", note.stem, self._stamps(), *homes)
+    def _code_to_restore_links(self) -> Iterator[str]:
+        """Code that restores the links to the parts for which the user has chosen a `folder`.
 
-    def _stamps(self, *more_ids: str) -> str:
-        """A pattern for the stamps of this run's parts."""
+        A rented machine may come back with an empty home folder, while that volume is intact.
+        """
+        for record in self._chosen_folders.glob("*.folder"):
+            candidates = self._candidate_folders(record.read_text(encoding="utf-8"), record.stem)
+            yield function_call(
+                "folders.sh", "restore_link", record.stem, self._stamp_pattern(), *candidates
+            )
+
+    def _stamp_pattern(self, *more_ids: str) -> str:
+        """A regular expression for this run's `stamp` files, which begin with the run's ID."""
         return f"^({'|'.join([*self._folder.run_ids, *more_ids])})-"
 
-    def _homes(self, chosen: str, name: str) -> list[str]:
-        """A part's folder within the chosen one, and the one to use if another run has that."""
+    def _candidate_folders(self, chosen: str, name: str) -> list[str]:
+        """A part's folder inside the user's chosen one, and a fallback if another run has it."""
         home = f"{chosen.removeprefix('~/')}/atoll-{self._run}-{name}"
         return [home, f"{home}-{self._folder.run_id}"]
 
-    def _check(self, exit_code: int, output: str, errors: str) -> None:
+    def _raise_if_failed(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
             why, command = last_line(errors), f"`ssh {' '.join(self.to)}`"
             fix = f"make {command} work without a password or a question"
@@ -122,17 +133,19 @@ class Shell:
             raise EngineError(why, output + errors, exit_code)
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        """Copy a part's files, and run its setup."""
-        homes = []
-        if part.table.folder:  # with a link, so that it is found without knowing the folder
-            self._notes.mkdir(parents=True, exist_ok=True)
-            write_whole(self._notes / f"{part.name}.folder", part.table.folder)
-            homes = self._homes(part.table.folder, part.name)
+        """Upload a part's files, and run its setup. `work` is the packed working folder."""
+        candidates = []
+        if part.table.folder:  # ~/.atoll/RUN/PART then links to a folder in there
+            self._chosen_folders.mkdir(parents=True, exist_ok=True)
+            write_whole(self._chosen_folders / f"{part.name}.folder", part.table.folder)
+            candidates = self._candidate_folders(part.table.folder, part.name)
         files, digest = part.to_files(work), ""
         if part.brought:
             files[f"{PACKAGES}/atoll.tgz"], digest = own_package()
-        stamps = self._stamps(part.run_id)
-        code = function_call("folders.sh", "prepare_part", part.run_id, stamps, digest, *homes)
+        pattern = self._stamp_pattern(part.run_id)
+        code = function_call(
+            "folders.sh", "prepare_part", part.run_id, pattern, digest, *candidates
+        )
         self.run(code, part.name, pack_private(files), is_slow=True)
 
     def remove(self, name: str) -> list[Leftover]:

@@ -1,8 +1,11 @@
-"""Parts as SkyPilot's managed jobs, which rent machines in a cloud and replace those that are lost.
+"""The SkyPilot engine: runs each part (the syncer or a site) as a managed job in a cloud.
 
-A job's name contains the run, the part and its stamp. Secrets travel in the part's files, not as
-SkyPilot's `secrets`, which show in `ps`. A machine's disk ends with its job, so a syncer here
-needs a bucket.
+SkyPilot rents the machines, and replaces those that are lost. A managed job is named
+`atoll.RUN.PART.STAMP`, which is how the engine finds it again. The *stamp* identifies the run and
+the part's configuration (`Part.stamp`).
+
+Secrets travel in the part's files, not as SkyPilot's `secrets`, which show in `ps`. A machine's
+disk is deleted when its managed job ends, so a syncer here needs a bucket.
 """
 
 from __future__ import annotations
@@ -24,16 +27,18 @@ from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line, p
 from atoll.launcher.node.part import Part, PartState, script_of
 
 OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
-"""SkyPilot also runs on these. But other users share those machines, and could read our files."""
+"""Maps SkyPilot's shared clusters to the engine to use instead. With SkyPilot, other users of those
+machines could read the part's secret files.
+"""
 NO_JOBS = "No in-progress managed jobs"
-"""What SkyPilot says if it has no controller that is up."""
+"""What SkyPilot prints if its controller for managed jobs isn't running."""
 WAITING = ("PENDING", "SUBMITTED", "STARTING", "RECOVERING")
 RUNNING = ("RUNNING", "WINDING_DOWN", "CANCELLING")
 CANCEL_S = 600.0
 
 
 class Sky(Engine):
-    """See `Engine`."""
+    """Runs parts through the `sky` command. `Engine` documents the methods."""
 
     poll_s = 15.0
     has_lasting_disk = sees_folders = False
@@ -53,12 +58,12 @@ class Sky(Engine):
         done = call(["sky", *words], limit_s=limit_s)
         out, errors = printable(done.stdout), printable(done.stderr)
         if done.returncode:
-            said = last_line(errors) or last_line(out)
-            raise EngineError(f"`sky {words[0]}` failed ({said}): see `sky check`", out + errors)
+            why = last_line(errors) or last_line(out)
+            raise EngineError(f"`sky {words[0]}` failed ({why}): see `sky check`", out + errors)
         return out
 
     def task(self, part: Part, files: str) -> dict[str, Any]:
-        """The part as a task. `files` is a folder on this machine with the part's files."""
+        """The SkyPilot task for a part. `files` is a local folder with the part's files."""
         table = part.table
         resources = {
             "infra": self.target,
@@ -88,12 +93,13 @@ class Sky(Engine):
         return f"{task}\n# ---- start.sh\n{script_of(part)}"
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        self._work[part.name] = work  # SkyPilot copies files when it starts a job
+        self._work[part.name] = work  # SkyPilot only uploads files in `start`
 
     def start(self, part: Part) -> None:
         self._submit(part, "jobs", "launch", "--detach-run")
 
     def _submit(self, part: Part, *words: str) -> None:
+        """Write the part's task and files into a temporary folder, and run `sky` on the task."""
         with TemporaryDirectory(prefix="atoll-") as temporary:
             files, task = Path(temporary, "files"), Path(temporary, "task.yaml")
             files.mkdir()
@@ -102,8 +108,8 @@ class Sky(Engine):
             task.write_text(json.dumps(self.task(part, str(files))))
             self._sky(*words, "--yes", str(task), limit_s=None)
 
-    def _jobs(self) -> dict[str, dict[str, Any]]:
-        """The newest job of each part."""
+    def _managed_jobs(self) -> dict[str, dict[str, Any]]:
+        """The newest managed job of each part, by the part's name."""
         try:
             text = self._sky("jobs", "queue", "--all", "--output", "json")
         except EngineError as error:
@@ -118,23 +124,23 @@ class Sky(Engine):
 
     def unchecked_states(self) -> dict[str, PartState]:
         found = {}
-        for name, job in self._jobs().items():
+        for name, job in self._managed_jobs().items():
             status, stamp = job["status"], job["job_name"].rpartition(".")[2]
             if status in WAITING:
                 found[name] = PartState("waiting", stamp, f"for machines ({status.lower()})")
             elif status in RUNNING:
                 found[name] = PartState("running", stamp)
-            # SkyPilot never forgets a job. One that has ended may be from an earlier run of this
-            # name, and nothing is left of it, so it only counts if it is from this folder's run.
+            # SkyPilot lists managed jobs forever. An ended one may be from an earlier run with the
+            # same name, so it only counts if its stamp has this run's ID.
             elif stamp.partition("-")[0] == self.folder.run_id and status != "CANCELLED":
                 found[name] = PartState("over" if status == "SUCCEEDED" else "failed", stamp)
         return found
 
     def logs(self, name: str, num_lines: int) -> str:
-        job = self._jobs().get(name)
+        job = self._managed_jobs().get(name)
         if job is None:
             return ""
-        # Its exit code is the job's.
+        # This command exits with the managed job's code, so a failure isn't an error here.
         done = call(
             ["sky", "jobs", "logs", "--no-follow", f"--tail={num_lines}", str(job["job_id"])]
         )
@@ -143,7 +149,7 @@ class Sky(Engine):
     def stop(self, name: str) -> None:
         until_s = time.monotonic() + CANCEL_S
         while True:
-            job = self._jobs().get(name)
+            job = self._managed_jobs().get(name)
             if job is None or job["status"] not in (*WAITING, *RUNNING):
                 return
             if time.monotonic() > until_s:
@@ -153,5 +159,5 @@ class Sky(Engine):
             time.sleep(self.poll_s / 3)
 
     def remove(self, name: str) -> list[Leftover]:
-        """SkyPilot removes a job's machines and files when the job ends."""
+        """Do nothing: SkyPilot removes the machines and files when a managed job ends."""
         return []

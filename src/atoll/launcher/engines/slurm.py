@@ -1,7 +1,11 @@
-"""Parts as Slurm jobs, submitted here or on a login node. Nodes have to share the part's folder.
+"""The Slurm engine: runs each part of a run (usually a site) as a Slurm job.
 
-Shortly before its time limit, a job sends its remaining work and requeues itself. Slurm requeues
-it after a preemption. `scancel` ends it for good.
+Slurm's commands run on this machine, or on a login node through `ssh` (`slurm.sh`). The compute
+nodes must see the same part folder as the login node, because the part's files are only uploaded
+once.
+
+Shortly before its time limit, a Slurm job uploads its remaining work and requeues itself
+(`slurm_job.sh`). After a preemption, Slurm requeues it. `scancel` ends it for good.
 """
 
 from __future__ import annotations
@@ -19,11 +23,13 @@ from atoll.launcher.node.part import Part, PartState, script_of
 from atoll.launcher.scripts import function_call, program
 
 NOTICE_S = 90
-"""How long before its time limit a job is told to leave."""
+"""How long before its time limit a Slurm job is told to leave the run."""
+QUEUE_LINE = re.compile(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$")
+"""STATE|REASON|NAME, as `list_jobs` in `slurm.sh` prints for each Slurm job."""
 
 
 class Slurm(ShellEngine):
-    """See `Engine`."""
+    """Runs parts in one partition of a Slurm cluster. `Engine` documents the methods."""
 
     loses_files = has_lasting_disk = False
     supported_keys = ("folder", "options")
@@ -31,13 +37,14 @@ class Slurm(ShellEngine):
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         login, _, self._partition = on.partition("://")[2].partition("/")
         super().__init__(on, run, folder, [login])
-        # The login node, because a job has a time limit and no fixed address.
+        # The syncer runs on the login node: a Slurm job has a time limit and no fixed address.
         self.syncer_on = f"ssh://{login}" if login else HERE
 
     def _job_name(self, name: str) -> str:
         return f"atoll:{self.run}:{name}"
 
-    def _job(self, part: Part) -> str:
+    def _batch_script(self, part: Part) -> str:
+        """The script for `sbatch`. The part's `options` add or override `#SBATCH` lines."""
         table = part.table
         options = {
             "job-name": self._job_name(part.name),
@@ -61,35 +68,37 @@ class Slurm(ShellEngine):
     def check(self, parts: Sequence[Part]) -> list[Part]:
         for part in parts:
             try:
-                self._first.run("sbatch --test-only", data=self._job(part).encode())
+                self._first.run("sbatch --test-only", data=self._batch_script(part).encode())
             except EngineError as error:
-                said = "; ".join(error.output.strip().splitlines()) or error
+                why = "; ".join(error.output.strip().splitlines()) or error
                 raise EngineError(
-                    f"Slurm refuses {part.name} ({said}): correct the partition, nodes, gpus or "
+                    f"Slurm refuses {part.name} ({why}): correct the partition, nodes, gpus or "
                     "options. `sinfo -o '%P %D %G'` shows what there is"
                 ) from error
         return list(parts)
 
     def render(self, part: Part) -> str:
-        return f"{self._job(part)}\n# ---- start.sh\n{script_of(part)}"
+        return f"{self._batch_script(part)}\n# ---- start.sh\n{script_of(part)}"
 
     def start(self, part: Part) -> None:
         job_name = self._job_name(part.name)
         code = function_call("slurm.sh", "submit_job", job_name, part.stamp, *part.secrets)
-        self._first.run(code, part.name, self._job(part).encode())
+        self._first.run(code, part.name, self._batch_script(part).encode())
 
     def unchecked_states(self) -> dict[str, PartState]:
         queue = self._first.run(function_call("slurm.sh", "list_jobs"))
+        # Only the queue knows what is running, so the test for that is the command `false`.
         found = folders_in(self._first.run(function_call("folders.sh", "list_parts", "false")))
-        for state, why, job in re.findall(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$", queue):
-            name = job.removeprefix(self._job_name(""))
-            if name != job:
-                _, stamp, _, node = found.get(name, PartState("stopped"))
-                # A new job is pending for a moment, without a reason.
-                is_waiting = state == "PENDING" and why != "None"
-                found[name] = PartState("running", stamp, node=node)
-                if is_waiting:
-                    found[name] = PartState("waiting", stamp, f"in Slurm's queue ({why})")
+        for slurm_state, why, job_name in QUEUE_LINE.findall(queue):
+            name = job_name.removeprefix(self._job_name(""))
+            if name == job_name:  # not a part of this run
+                continue
+            folder = found.get(name, PartState("stopped"))
+            # A new Slurm job is pending for a moment without a reason. That counts as running.
+            if slurm_state == "PENDING" and why != "None":
+                found[name] = PartState("waiting", folder.stamp, f"in Slurm's queue ({why})")
+            else:
+                found[name] = PartState("running", folder.stamp, node=folder.node)
         return found
 
     def stop(self, name: str) -> None:

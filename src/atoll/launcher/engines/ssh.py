@@ -1,7 +1,11 @@
-"""Parts on machines that `ssh` reaches. They need Linux and Bash, but no root and no open port.
+"""The SSH engine: runs each part of a run (the syncer or a site) on machines that `ssh` reaches.
 
-A part's processes carry its folder in their environment. That is how they are found again, even if
-their parent was killed. After a reboot, cron or systemd starts it again (`reboot.sh`).
+The machines need Linux and Bash, but no root, and no open port besides SSH: sites reach a syncer
+here through tunnels (`node/tunnel.py`). `ShellEngine` has what this engine shares with Slurm's.
+
+A part's processes have the part's folder in their environment. That is how they are found again,
+even if their parent was killed (`ssh.sh`). After a reboot, cron or systemd starts the part again
+(`reboot.sh`).
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ from atoll.launcher.scripts import function_call, program
 
 
 class ShellEngine(Engine):
-    """An engine whose parts have folders on machines that we log in to. Slurm is one too."""
+    """Base of the SSH and Slurm engines, whose parts have folders on machines with a login."""
 
     has_shell = True
 
@@ -51,24 +55,26 @@ class ShellEngine(Engine):
             node.prepare(part, work)
 
     def probe(self, part: Part) -> None:
-        """With Slurm this asks from the login node, because the job may wait for days."""
+        """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
         self._first.run('bash "$part/start.sh" probe', part.name, is_slow=True)
 
-    def finds(self, tunnel: SshTunnel) -> bool:
-        # A private address may lead to another machine there, so the server's key has to match.
+    def can_reach(self, tunnel: SshTunnel) -> bool:
+        # From this place, a private address may lead to a different machine, so compare host keys.
         routes = [word for route in tunnel.routes for word in route]
-        said = self._first.run(function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes))
-        return said.endswith("proxy\n") or bool(host_keys_in(said) & host_keys_in(tunnel.host_keys))
+        output = self._first.run(function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes))
+        has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
+        return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
         remote = [node for node in self._nodes if node.to]
         return [[*SSH, *listening(port), *node.to, wait_for_beats()] for node in remote]
 
     def copy_command(self, folder: str) -> str:
-        *port, login = self._first.to or [""]
+        *port_option, login = self._first.to or [""]
         if not login or len(self._nodes) > 1:
             return ""
-        return join(["scp", "-r", *(["-P", port[1]] if port else []), f"{login}:{folder}", "."])
+        scp_port = ["-P", port_option[1]] if port_option else []
+        return join(["scp", "-r", *scp_port, f"{login}:{folder}", "."])
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
@@ -85,7 +91,7 @@ class ShellEngine(Engine):
 
 
 class Ssh(ShellEngine):
-    """See `Engine`."""
+    """Runs parts on one machine, or on several as one site. `Engine` documents the methods."""
 
     is_always_paid = True
     loses_files = False
@@ -99,13 +105,13 @@ class Ssh(ShellEngine):
         self.num_machines = len(logins)
         self.syncer_on = f"ssh://{self._first.login}"
         self._comment = f"atoll:{run}"
-        """Marks the run's line in `authorized_keys`."""
+        """Ends the run's line in `authorized_keys`, so that `remove` can find that line."""
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes != len(self._nodes) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._nodes]
-        return share_gpus(parts, min(of_nodes, key=lambda gpus: len(gpus.names)))
+        gpus_of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._nodes]
+        return share_gpus(parts, min(gpus_of_nodes, key=lambda gpus: len(gpus.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)
@@ -126,7 +132,7 @@ class Ssh(ShellEngine):
         for node in self._nodes:
             listing = node.run(function_call("ssh.sh", "list_ssh_parts"))
             for name, state in folders_in(listing).items():
-                # The first node speaks for a site, but the site needs all of its nodes.
+                # Use the first node's state, unless another node has ended: a site needs them all.
                 if name not in found or (found[name].is_active and not state.is_active):
                     found[name] = state
         return found
@@ -149,46 +155,48 @@ class Ssh(ShellEngine):
 
     @cached_property
     def _server(self) -> tuple[str, int]:
-        """The first machine's address and SSH port, as it sees them itself."""
+        """The first machine's address and SSH port, as that machine sees them."""
         return server_in(self._first.run('echo "$SSH_CONNECTION"'))
 
     @cached_property
     def _tunnel(self) -> SshTunnel:
-        known = call(["ssh", "-T", "-G", *self._first.to]).stdout.splitlines()
-        mine = dict(line.partition(" ")[::2] for line in known)
+        """How sites can log in to the first machine: the user, the routes and the host keys."""
+        lines = call(["ssh", "-T", "-G", *self._first.to]).stdout.splitlines()
+        config = dict(line.partition(" ")[::2] for line in lines)
         # A site in the same private network may only know the machine's own address.
-        routes = dict.fromkeys([(mine["hostname"], int(mine["port"])), self._server])
-        # The first route may lead through a gateway with keys of its own.
+        routes = dict.fromkeys([(config["hostname"], int(config["port"])), self._server])
+        # The first route may lead through a gateway with its own keys, so accept those too.
         keys = host_keys_in(self._first.run(function_call("ssh.sh", "print_host_keys")))
-        keys |= self._accepted_keys(mine)
-        return SshTunnel(mine["user"], tuple(routes), "\n".join(sorted(keys)))
+        keys |= self._accepted_keys(config)
+        return SshTunnel(config["user"], tuple(routes), "\n".join(sorted(keys)))
 
     def _accepted_keys(self, config: Mapping[str, str]) -> set[str]:
-        """The host keys that the user's own `ssh` accepts. `config` is what `ssh -G` says."""
+        """The host keys that the user's own `ssh` accepts. `config` is the output of `ssh -G`."""
         host, port = config["hostname"], config["port"]
         name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
         own = config.get("userknownhostsfile", "")
         with NamedTemporaryFile() as new:
-            # ssh adds a new key to the first file. The user's may be /dev/null.
+            # ssh adds a new key to the first file in this list. The user's own may be /dev/null.
             call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first.to, "true"])
             files = f"{new.name} {own} {config.get('globalknownhostsfile', '')}".split()
-            finds = (
+            searches = (
                 ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
             )
-            return host_keys_in("".join(call(find).stdout for find in finds))
+            return host_keys_in("".join(call(search).stdout for search in searches))
 
     def route_to_syncer(self, port: int, site: Engine) -> Address | SshTunnel:
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
 
     def is_reached_by(self, site: Engine) -> bool:
-        return site.syncer_on == self.on or site.finds(self._tunnel)
+        return site.syncer_on == self.on or site.can_reach(self._tunnel)
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
         return [*SSH, *forwarding(local_port, port), *self._first.to, WAIT_FOR_STDIN]
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
-        # The syncer's own port lets `atoll remove` use the tunnel. But ssh://localhost needs it.
+        # Prefer the syncer's own port number, so that commands such as `atoll remove` can use the
+        # tunnel too. With ssh://localhost, the syncer itself listens on that port.
         local = free_port() if is_loopback(self._server[0]) else free_port(port)
         with Forward([self.forward_to_syncer(local, port)]):
             yield Address(LOOPBACK, local)

@@ -1,7 +1,16 @@
-"""What a supervisor does when its command has ended. This has no clock, and calls nobody.
+"""Decides what a supervisor does when a site's command has ended: exit, or start it again.
 
-The command's own exit code says little: torchrun turns every code into 1, and a script that never
-joined exits with 0. So the decision rests on what its processes report (`core/outcomes.py`).
+The command's own exit code says little: torchrun turns every error into 1, and a script that never
+joined the run exits with 0. So each training process reports a typed *outcome*
+(`core/outcomes.py`), and `after_attempt` matches on that. For example:
+
+    outcome     command's exit code    the supervisor
+    RunEnded    0                      exits with 0
+    RunEnded    1                      exits with 2: the script may not have saved the model
+    Refused     any                    exits with 2, and prints the reason
+    Crashed     1                      starts the command again, unless `after_failure` gives up
+
+This module reads no clock and does no I/O, so simulated tests run the same decisions.
 """
 
 from __future__ import annotations
@@ -36,14 +45,14 @@ MAY_BE_OVER = "If the run has ended meanwhile, there is nothing left to do for t
 
 
 class ExitReason(NamedTuple):
-    """The supervisor's exit code, and its reason."""
+    """The code with which the supervisor exits, and the reason that it prints."""
 
     code: int
     why: str
     is_sent_home: bool = False
-    """Whether the run has sent the site away, so that its command hasn't failed."""
+    """Whether the run is suspended or has stopped this site. Then the command hasn't failed."""
     encoded_problem: str = ""
-    """The facts behind `why`, for `atoll up` (`problems.encode`)."""
+    """The facts behind `why` (`problems.encode`), so that `atoll up` can word its own advice."""
 
 
 STOPPED = ExitReason(site.TOLD_TO_STOP, "it was told to stop")
@@ -57,46 +66,52 @@ LEFT_EARLY = ExitReason(
 
 @dataclass(slots=True)
 class Attempt:
-    """What is known about one start of the command."""
+    """What the supervisor knows about one start of the command."""
 
     exit_code: int | None = None
-    """Its exit code, or minus the signal that killed it. None if we had to stop it."""
+    """The command's exit code, or minus the signal that killed it. None if the command was still
+    running when the supervisor stopped waiting for it.
+    """
     events: list[site.SiteEvent] = field(default_factory=list)
+    """What the command's processes have reported, oldest first (`common/protocol/site.py`)."""
     worked_s: float = 0.0
-    """How long ago it has joined."""
+    """For how long the command has run since it joined the run."""
     is_stopped: bool = False
-    """Whether the supervisor was told to stop meanwhile."""
+    """Whether a signal told the supervisor to stop during this attempt."""
 
     def has(self, kind: site.Kind) -> bool:
-        """Whether any process has reported this."""
+        """Whether any of the command's processes has reported an event of this kind."""
         return any(event.kind == kind for event in self.events)
 
     @property
     def outcome(self) -> SiteOutcome | None:
-        """How its processes say that they have ended. A script may go on after a failed join, or
-        train a second time, so what has happened before that doesn't count.
+        """The outcome that counts for the whole command; None if no process has reported one.
+
+        A script may catch an error and join again, or train a second time. So a later join cancels
+        earlier failures, and a later first step cancels that process's earlier outcomes.
         """
-        found: list[tuple[int, SiteOutcome]] = []
+        reports: list[site.SiteEvent] = []
         for event in self.events:
             if event.kind == "joined":
-                found = [each for each in found if not isinstance(each[1], Refused | Crashed)]
+                reports = [old for old in reports if not isinstance(old.outcome, Refused | Crashed)]
             elif event.kind == "stepped":
-                found = [each for each in found if each[0] != event.pid]
-            elif event.outcome is not None:
-                found.append((event.pid, event.outcome))
-        return decisive(outcome for _, outcome in found)
+                reports = [old for old in reports if old.pid != event.pid]
+            elif event.kind == "outcome":
+                reports.append(event)
+        return decisive(outcome for report in reports if (outcome := report.outcome) is not None)
 
     @property
     def has_seen_end(self) -> bool:
-        """Whether a process has left because the run is over, whatever it has done since."""
+        """Whether any process has left because the run is over, even if it has failed since."""
         return any(event.outcome == RunEnded() for event in self.events)
 
     @property
     def finished_steps(self) -> int | None:
-        """The steps of its loop, if that has ended by itself, and the run should hear of it."""
-        done = self.outcome
-        is_done = isinstance(done, PartDone) and (done.is_certain or self.exit_code == 0)
-        return done.steps if isinstance(done, PartDone) and is_done and done.ends_run else None
+        """The number of steps, if the loop has ended by itself and that may end the run."""
+        match self.outcome:
+            case PartDone(ends_run=True) as done if done.is_certain or self.exit_code == 0:
+                return done.steps
+        return None
 
     @property
     def has_learner(self) -> bool:
@@ -106,42 +121,38 @@ class Attempt:
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether the run has stopped it. If its loop hangs, it won't exit by itself."""
+        """Whether the run has told this site to stop. A hung command won't exit by itself."""
         outcome = self.outcome
         return isinstance(outcome, SentHome) or (isinstance(outcome, Crashed) and outcome.is_hung)
 
     @property
     def needed_s(self) -> float:
-        """How long its learners need to leave, once they have been told to."""
+        """The most time that any process has asked for to leave the run after a stop signal."""
         return max((float(event.text) for event in self.events if event.kind == "needs"), default=0)
 
     @property
     def ending(self) -> str:
-        """How it has ended, as in "the command ..."."""
+        """How the command has ended, as words that complete "the command ..."."""
         if self.exit_code is not None and self.exit_code < 0:
             return f"was killed by signal {-self.exit_code}"
         return f"exited with code {self.exit_code}"
 
     @property
     def why_not_joining(self) -> str:
-        """Why none of a site's processes has tried to join the run."""
+        """The likely reason, for the user, why no process has tried to join the run."""
         return NO_TRAINING if self.has("python") else NO_PYTHON
 
     def as_failure(self, has_progressed: bool) -> FailedStart:
-        """What the rule for restarts needs to know."""
+        """Summarize this attempt for the restart rule (`restarts.py`)."""
         outcome = self.outcome
         crash = outcome if isinstance(outcome, Crashed) else Crashed()
-        is_error = (
-            self.exit_code is not None
-            and self.exit_code > 0
-            and self.exit_code != site.TOLD_TO_STOP
-        )
-        has_crashed = is_error and not crash.is_outage
+        has_error_code = (self.exit_code or 0) > 0 and self.exit_code != site.TOLD_TO_STOP
+        has_crashed = has_error_code and not crash.is_outage
         position = outcome.position if isinstance(outcome, Crashed | PartDone) else ""
         return FailedStart(
-            self.worked_s,
-            has_progressed or crash.is_hung,
-            crash.is_outage,
+            worked_s=self.worked_s,
+            has_progressed=has_progressed or crash.is_hung,
+            is_outage=crash.is_outage,
             was_killed=self.exit_code is not None and self.exit_code < 0,
             position=position if has_crashed else "",
             why=crash.why or f"the command {self.ending}",
@@ -152,7 +163,10 @@ class Attempt:
 def after_attempt(
     attempt: Attempt, start_s: float = 0.0, audience: Audience = BY_HAND
 ) -> ExitReason | FailedStart:
-    """Why a site's job is over, or how this start has failed. See `CommandLine` for `start_s`."""
+    """Return why the supervisor exits, or a `FailedStart` if the command may be restarted.
+
+    `start_s` is the time that the command had for joining. It only appears in a message.
+    """
     outcome, has_succeeded = attempt.outcome, attempt.exit_code == 0
     match outcome:
         case Refused(why, problem):
@@ -178,29 +192,35 @@ def after_attempt(
 
 
 def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedStart:
-    if attempt.is_dismissed:
+    """The rest of `after_attempt`: no outcome settles the matter, so the exit code decides."""
+    if attempt.is_dismissed:  # its loop has hung, and a restart may help
         return attempt.as_failure(has_progressed=True)
-    if attempt.exit_code is None:
-        why = f"the command hasn't joined within --start-s {start_s:g}"
-        return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
-    if attempt.exit_code == 0 and attempt.has("joined"):
-        return LEFT_EARLY
-    if attempt.exit_code in (0, site.MISTAKE) and not attempt.has("joining"):
-        why = f"the command {attempt.ending} without joining the run"
-        return ExitReason(
-            site.MISTAKE, why if attempt.exit_code else f"{why}: {attempt.why_not_joining}"
-        )
+    match attempt.exit_code:
+        case None:  # the supervisor has stopped waiting for it
+            why = f"the command hasn't joined within --start-s {start_s:g}"
+            return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
+        case 0 if attempt.has("joined"):
+            return LEFT_EARLY
+        case 0 if not attempt.has("joining"):
+            why = f"the command {attempt.ending} without joining the run"
+            return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
+        case site.MISTAKE if not attempt.has("joining"):  # argparse has this code too
+            why = f"the command {attempt.ending} without joining the run"
+            return ExitReason(site.MISTAKE, why)
     return attempt.as_failure(has_progressed=attempt.has("trained"))
 
 
 def after_failure(restarts: Restarts, failure: FailedStart, now_s: float) -> ExitReason | None:
-    """Why the command is given up. With None, it starts again after `restarts.pause_s`."""
+    """Record a failure in `restarts`, and return the reason to give up, if there is one.
+
+    With None, the supervisor starts the command again after `restarts.pause_s`.
+    """
     restarts.failed(now_s, failure)
     if restarts.repeated_position:
         why = f"{failure.why}, for the second time at {restarts.repeated_position}"
         return ExitReason(site.MISTAKE, f"{why}: see its output above")
     if restarts.exit_code is None:
         return None
-    often = f"{restarts.num_failures} times in a row"
-    why = f"{failure.why}, and has failed {often}: see its output above"
+    how_often = f"{restarts.num_failures} times in a row"
+    why = f"{failure.why}, and has failed {how_often}: see its output above"
     return ExitReason(restarts.exit_code, f"{why}. {MAY_BE_OVER}" if failure.is_outage else why)

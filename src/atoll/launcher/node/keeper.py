@@ -1,8 +1,14 @@
-"""What runs on each node of a site: `atoll run`, with a way to the syncer.
+"""Runs one site on a node that `atoll up` has set up. `atoll part` calls `supervise_site`.
 
-The invite is only completed here, because a tunnel's port isn't known earlier. The command starts
-once the syncer answers. A site that only costs money is stopped (`watchdog.py`). A site that gives
-up tells the run, so that nobody waits for it.
+This adds four steps to what `atoll run` does:
+
+    1. Open an SSH tunnel to the syncer, if the site needs one, and point the invite at it.
+    2. Wait until the syncer answers. Only then start the training command.
+    3. Stop the command if it only wastes machine time (`watchdog.py`).
+    4. If the site gives up, tell the syncer, so that no other site waits for it.
+
+A *part* is the syncer or one site, as `atoll up` starts it (`part.py`). The *invite* holds the
+syncer's address and the site's credentials.
 """
 
 from __future__ import annotations
@@ -13,7 +19,7 @@ import shlex
 import signal
 import socket
 import time
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,11 +29,11 @@ from atoll.common.observe.account import account_in
 from atoll.common.observe.status import Status
 from atoll.common.protocol import site
 from atoll.common.protocol.addresses import Address
-from atoll.common.protocol.invite import invite_in, text_of
+from atoll.common.protocol.invite import Invite, invite_in, text_of
 from atoll.common.protocol.private import replace_private
 from atoll.common.store.disk import write_whole
 from atoll.common.store.log import OtherRun
-from atoll.common.watcher import RefusedHereError, Watcher, tell_given_up
+from atoll.common.watcher import Poll, RefusedHereError, Watcher, tell_given_up
 from atoll.core.reasons import ENDED, SUSPENDED
 from atoll.core.states import FINISHING
 from atoll.launcher.config.run_folder import LOOPBACK, RunFolder, free_port
@@ -43,86 +49,142 @@ from atoll.launcher.node.watchdog import Watchdog, is_alone, why_not_start
 from atoll.threads import exit_on_crash, new_thread
 
 PROBE_S = 5.0
-"""How long a site tries before it says so. A tunnel gets the time to try each route as well."""
-MOST_NOTES = 5
+"""How long a site tries to reach the syncer before it reports a problem. A tunnel gets additional
+time for each of its routes.
+"""
+MAX_COPY_NOTES = 5
 POLL_S, LOADING_POLL_S = 10.0, 2.0
-"""A site that is still loading asks more often, because the syncer exits soon after the end."""
-HEARD = "heard.json"
+"""How often the watchdog polls the syncer. It polls more often while the site is still loading,
+because the syncer exits soon after the run's end.
+"""
+HEARD_FILE = "heard.json"
+"""Keeps `LastHeard` across restarts, in the site's checkpoint folder."""
 
 log = logging.getLogger("atoll.run")
 
 
 def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
-    """Run a site on this node, in its folder `home`."""
-    invite = invite_in(part.invite.encode(), home / PART)
-    own = home / f"node-{socket.gethostname()}"  # nodes may share the folder
-    own.mkdir(exist_ok=True)
-    with ExitStack() as stack:
-        forward, commands, port = None, [], free_port()
-        if part.tunnel is not None:
-            commands = tunnel_commands(part.tunnel, (port, part.port), own)
-        elif part.is_relayed:
-            commands = commands_to_relay((port, invite.addresses[0].port))
-        if commands:
-            forward = stack.enter_context(Forward(commands))
-            invite = replace(invite, addresses=(Address(LOOPBACK, port),))
-        probe_s = PROBE_S + 2 * CONNECT_S * (len(commands) + part.is_relayed)
+    """Run a site on this node, and return why it has ended. `home` is the part's folder.
 
-        folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
-        checkpoint = folder.of_learner(part.name)
-        watcher, report = Watcher(invite), StateFile(None if only_probe else home)
-        with suppress(OSError, msgspec.DecodeError):  # the machine may have rebooted
-            report.update(
-                heard=msgspec.json.decode((checkpoint / HEARD).read_bytes(), type=LastHeard)
-            )
-        while True:
-            poll = watcher.poll()
-            if poll.answers or poll.status.get("phase") in (ENDED, SUSPENDED):
-                break
-            tunnel_why = forward.why_not if forward else ""
-            if poll.silent_s > (PROBE_S if tunnel_why else probe_s):
-                why = f"can't reach the syncer ({tunnel_why or poll.why}): {_fix(part)}"
-                if only_probe or is_alone(part, poll):
-                    return ExitReason(site.PROBE_FAILED if only_probe else site.MISTAKE, why)
-                if report.state.stage != "unreachable":
-                    log.warning("%s", why)
-                report.update(stage="unreachable", why=why)
-            time.sleep(0.5)
+    With `only_probe`, this only tests whether the syncer can be reached.
+    """
+    invite = invite_in(part.invite.encode(), home / PART)
+    node_folder = home / f"node-{socket.gethostname()}"  # a site's nodes may share `home`
+    node_folder.mkdir(exist_ok=True)
+    local_port = free_port()
+    commands = _commands_for_tunnel(part, invite, local_port, node_folder)
+    if commands:
+        invite = replace(invite, addresses=(Address(LOOPBACK, local_port),))
+    probe_s = PROBE_S + 2 * CONNECT_S * (len(commands) + part.is_relayed)
+
+    with Forward(commands) if commands else nullcontext() as tunnel:
+        node = _SiteNode(part, home, invite, only_probe)
+        node.load_last_heard()
+        poll = node.wait_for_syncer(tunnel, probe_s)
+        if isinstance(poll, ExitReason):
+            return poll
         if only_probe:
             return ExitReason(0, "the syncer answers")
         if reason := why_not_start(part, poll):
-            report.update(is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem)
+            node.report_exit(reason)
             return reason
         log.info("the syncer answers")
-        with suppress(FileNotFoundError):
-            notes = (home / COPY_NOTES).read_text(errors="replace").splitlines()[:MOST_NOTES]
-            report.update(warnings=tuple(f"this site {note}" for note in notes))
+        node.report_copy_notes()
         if part.continues and poll.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
 
-        file = own / "run.invite"
-        replace_private(file, text_of(invite))
-        checkpoint.mkdir(parents=True, exist_ok=True)
-        # It may take any time to start, because downloading a large model takes hours.
-        line = CommandLine(shlex.split(part.table.command))
-        program = SiteProgram(line, invite, str(file), part.name, checkpoint)
-        restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
-        stopped_by_us: list[ExitReason] = []
-
-        def stop_if_needless() -> None:
-            stopped_by_us.append(_await_reason_to_stop(part, watcher, report, checkpoint))
-            os.kill(os.getpid(), signal.SIGTERM)
-
-        new_thread("alone", stop_if_needless, on_crash=exit_on_crash).start()
-        reason = Supervisor(program, restarts, report).run()
-        reason = stopped_by_us[0] if stopped_by_us else reason
-        report.update(is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem)
+        reason = node.supervise_command(node_folder / "run.invite")
+        node.report_exit(reason)
         if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason
 
 
-def _remember(status: Status, report: StateFile, folder: Path) -> None:
+def _commands_for_tunnel(
+    part: Part, invite: Invite, local_port: int, node_folder: Path
+) -> list[list[str]]:
+    """Alternative `ssh` commands that forward `local_port` to the syncer; empty if not needed."""
+    if part.tunnel is not None:
+        return tunnel_commands(part.tunnel, (local_port, part.port), node_folder)
+    if part.is_relayed:
+        return commands_to_relay((local_port, invite.addresses[0].port))
+    return []
+
+
+class _SiteNode:
+    """The steps of `supervise_site`, and the state that they share."""
+
+    def __init__(self, part: Part, home: Path, invite: Invite, only_probe: bool) -> None:
+        self._part, self._home, self._invite, self._only_probe = part, home, invite, only_probe
+        run_folder = RunFolder(Path(part.table.folder) if part.table.on == HERE else home)
+        self._checkpoint = run_folder.of_learner(part.name)
+        self._watcher = Watcher(invite)
+        self._report = StateFile(None if only_probe else home)
+
+    def load_last_heard(self) -> None:
+        """Restore what the site knew about the run before a restart or a reboot."""
+        with suppress(OSError, msgspec.DecodeError):
+            saved = (self._checkpoint / HEARD_FILE).read_bytes()
+            self._report.update(heard=msgspec.json.decode(saved, type=LastHeard))
+
+    def wait_for_syncer(self, tunnel: Forward | None, probe_s: float) -> Poll | ExitReason:
+        """Poll until the syncer answers, or the run is known to be over or suspended.
+
+        After `probe_s` of silence, a probe fails. A real start warns, and goes on trying until
+        the part's `max_alone_s` has passed.
+        """
+        while True:
+            poll = self._watcher.poll()
+            if poll.answers or poll.status.get("phase") in (ENDED, SUSPENDED):
+                return poll
+            tunnel_error = tunnel.errors if tunnel else ""
+            if poll.silent_s > (PROBE_S if tunnel_error else probe_s):
+                fix = _how_to_connect(self._part)
+                why = f"can't reach the syncer ({tunnel_error or poll.why}): {fix}"
+                if self._only_probe:
+                    return ExitReason(site.PROBE_FAILED, why)
+                if is_alone(self._part, poll):
+                    return ExitReason(site.MISTAKE, why)
+                if self._report.state.stage != "unreachable":
+                    log.warning("%s", why)
+                self._report.update(stage="unreachable", why=why)
+            time.sleep(0.5)
+
+    def report_copy_notes(self) -> None:
+        """Warn the user of conflicts between the uploaded files and the site's own."""
+        with suppress(FileNotFoundError):
+            text = (self._home / COPY_NOTES).read_text(errors="replace")
+            notes = text.splitlines()[:MAX_COPY_NOTES]
+            self._report.update(warnings=tuple(f"this site {note}" for note in notes))
+
+    def report_exit(self, reason: ExitReason) -> None:
+        """Leave the details of the exit in the state file, for `atoll up`."""
+        self._report.update(
+            is_sent_home=reason.is_sent_home, encoded_problem=reason.encoded_problem
+        )
+
+    def supervise_command(self, invite_file: Path) -> ExitReason:
+        """Run the training command until it is over, or until the watchdog stops it."""
+        part, report, checkpoint = self._part, self._report, self._checkpoint
+        replace_private(invite_file, text_of(self._invite))
+        checkpoint.mkdir(parents=True, exist_ok=True)
+        # There is no limit for the start, because downloading a large model can take hours.
+        line = CommandLine(shlex.split(part.table.command))
+        program = SiteProgram(line, self._invite, str(invite_file), part.name, checkpoint)
+        restarts = Restarts(may_move=CAN_MOVE in os.environ, healthy_s=part.healthy_s)
+        watchdog_reasons: list[ExitReason] = []
+
+        def run_watchdog() -> None:
+            watchdog_reasons.append(_await_reason_to_stop(part, self._watcher, report, checkpoint))
+            os.kill(os.getpid(), signal.SIGTERM)  # the supervisor then stops the command in order
+
+        new_thread("alone", run_watchdog, on_crash=exit_on_crash).start()
+        reason = Supervisor(program, restarts, report).run()
+        return watchdog_reasons[0] if watchdog_reasons else reason
+
+
+def _save_last_heard(status: Status, report: StateFile, folder: Path) -> None:
+    """Record the run's status, which `atoll up` needs if the syncer's machine is lost."""
     if status.get("merging"):  # until then, the run doesn't know what kind of model it has
         heard = LastHeard(
             progress=status["health"]["progress"],
@@ -133,13 +195,13 @@ def _remember(status: Status, report: StateFile, folder: Path) -> None:
         )
         report.update(heard=heard)
         with suppress(OSError):
-            write_whole(folder / HEARD, msgspec.json.encode(heard).decode())
+            write_whole(folder / HEARD_FILE, msgspec.json.encode(heard).decode())
 
 
 def _await_reason_to_stop(
     part: Part, watcher: Watcher, report: StateFile, folder: Path
 ) -> ExitReason:
-    """Wait until the site only costs money, and say why."""
+    """Poll the syncer until there is a reason to stop the site, and return that reason."""
     usual_pause_s = min(POLL_S, part.max_alone_s / 4) if part.max_alone_s else POLL_S
     watchdog = Watchdog(part, time.monotonic())
     while True:
@@ -147,14 +209,15 @@ def _await_reason_to_stop(
             poll = watcher.poll()
         except (RefusedHereError, OtherRun) as error:
             return ExitReason(site.MISTAKE, str(error))
-        _remember(poll.status, report, folder)
+        _save_last_heard(poll.status, report, folder)
         if reason := watchdog.tick(poll, report.state, time.monotonic()):
             return reason
         is_early = report.state.stage != "running" or not poll.status.get("merging")
         time.sleep(min(LOADING_POLL_S, usual_pause_s) if is_early else usual_pause_s)
 
 
-def _fix(part: Part) -> str:
+def _how_to_connect(part: Part) -> str:
+    """Advice for a user whose site can't reach the syncer."""
     if part.has_store:
         return "mount the run's folder here, or name the bucket's keys in [launch] secrets"
     if part.is_relayed:

@@ -1,17 +1,19 @@
-"""A part of a run is the syncer or one site. Every engine starts it the same way.
+"""Defines a *part* of a run, which is the syncer or one site, and the files that start it.
 
-The engine puts these files into a private folder on each node, and runs `bash start.sh`:
+Every engine (SSH, Slurm, Kubernetes and so on) starts a part in the same way. It puts these files
+into a private folder on each node, and runs `bash start.sh`:
 
-    start.sh      runs the setup, and then `atoll part`, which is the node's supervisor
+    start.sh      runs the user's setup command, and then `atoll part`, the node's supervisor
     part.json     the `Part`, with its invite and keys
     secrets.sh    the secret environment variables, which the setup may need
-    work.tgz      the working folder
+    work.tgz      the user's working folder
 
-Over SSH and on Slurm, the folder also gets Atoll itself (`bring.py`). Elsewhere the image has it.
+Over SSH and on Slurm, the folder also gets a copy of Atoll (`bring.py`). With other engines, the
+image or the setup command has to provide Atoll.
 
-Secrets only travel in these files, so they appear in no command line and in no job description.
-The script exits with the codes of `atoll run`, and leaves the last one in the file `ended`.
-While it runs, `state.json` says how it is doing (`state.py`).
+Secrets only travel in these files, so they appear in no command line and no scheduler's records.
+The script exits with the codes of `atoll run`, and leaves its exit code in the file `ended`. While
+it runs, `state.json` says how the part is doing (`state.py`).
 """
 
 from __future__ import annotations
@@ -38,15 +40,17 @@ from atoll.launcher.node.state import NodeState, node_state_in
 
 SCRIPT, PART, SECRETS, WORK = "start.sh", "part.json", "secrets.sh", "work.tgz"
 COPY_NOTES = "copy-notes"
-"""Says which files of the working folder the site had written itself (`deleting.sh`)."""
+"""The file in which `deleting.sh` reports conflicts between uploaded files and the site's own."""
 CAN_MOVE = "ATOLL_CAN_MOVE"
 """An engine sets this to 1 if it restarts a part that has exited with 1, perhaps elsewhere."""
 STOP_S = 900
-"""How long a part gets after SIGTERM. Its supervisor ends the command long before, unless that
-has very slow steps: it allows for the step under way, and for sending the remaining work."""
+"""How long a part gets to exit after SIGTERM. Usually it needs far less: just enough to finish the
+current step and upload its remaining work.
+"""
 MAX_DEATHS, REPLACE_S = 10, 3
-"""How often in a row a supervisor may die, as when memory or the disk is full. The pause is
-`REPLACE_S` times the square of the count, which makes a quarter of an hour in all."""
+"""How often in a row a supervisor may die, as when memory or the disk is full. After its n-th
+death, `start.sh` waits `REPLACE_S` * n * n seconds, which makes a quarter of an hour in all.
+"""
 
 
 class SshTunnel(msgspec.Struct, frozen=True):
@@ -56,55 +60,67 @@ class SshTunnel(msgspec.Struct, frozen=True):
     routes: tuple[tuple[str, int], ...]
     """Hosts and ports at which that machine's SSH server may be found."""
     host_keys: str
+    """The server's public keys, one on each line."""
     key: str = ""
+    """The private key with which the site logs in."""
 
 
 class AtollCopy(msgspec.Struct, frozen=True):
-    """The Atoll that a part brings along."""
+    """Describes the copy of Atoll that is uploaded with a part (`bring.py`)."""
 
     digest: str
+    """The digest of the package's files, which is also the name of the copy's folder."""
     requirements: tuple[str, ...]
+    """Atoll's dependencies, such as `rich>=13.8`."""
     trainer: tuple[str, ...]
-    """See `python_command_of`. Empty on a machine that only has the syncer."""
+    """How to find the trainer's Python (`python_command_of`). Empty if there is no trainer."""
 
 
 class Part(msgspec.Struct, frozen=True):
     """Everything that a part's machine has to know. Never print it: it contains secrets."""
 
     run: str
+    """The run's name."""
     table: SiteTable
+    """The part's settings: its place, command, setup, GPUs and so on."""
     max_alone_s: float = 0.0
+    """How long the part keeps running while it can't be of use (`watchdog.py`). 0 means no limit.
+    """
     has_store: bool = False
     """Whether the run is in a bucket or a shared folder."""
     port: int = 0
     """The syncer's port, unless the run has a store."""
     run_id: str = ""
     secrets: dict[str, str] = {}
+    """Environment variables that must not appear in any command line."""
     invite: str = ""
+    """The text of a site's invite: the syncer's address, and the site's credentials."""
     tunnel: SshTunnel | None = None
     is_relayed: bool = False
     """Whether the invite's address leads through the user's machine (`launcher/relay.py`)."""
     atoll: tuple[str, ...] = ("atoll",)
     """The command that runs Atoll."""
     brought: AtollCopy | None = None
+    """The copy of Atoll that is uploaded with the part; None if the machine has its own Atoll."""
     healthy_s: float = HEALTHY_S
     """See `restarts.py`. With 0, as in `atoll chaos`, the command may die any number of times."""
     experiment: str = ""
     """The digest of the code and the configs, so that the site is restarted if they change."""
     continues: bool = False
-    """Start the command even if the run has ended: its new config may make the run longer."""
+    """Whether to start the command even if the run has ended, because a new config may extend it.
+    """
 
     # The rest is only for the syncer.
     settings: str = ""
     """All settings of the run, as TOML."""
     files: dict[str, str] = {}
-    """The invite and the keys, by their path in its run folder."""
+    """The contents of the invite and the keys, by their paths in the syncer's run folder."""
     public_key: str = ""
-    """The key of the sites' tunnels."""
+    """The public key with which sites may open tunnels to the syncer's machine."""
     places: tuple[str, ...] = ()
-    """Where the sites are, so that `atoll down` finds them from any machine."""
+    """The places of all sites, so that `atoll down` finds them from any machine."""
     keeps_serving: bool = False
-    """Stay after the run has ended, for `atoll down` to fetch the model."""
+    """Whether the syncer stays up after the run's end, so that `atoll down` can fetch the model."""
 
     def __repr__(self) -> str:
         return f"Part({self.name})"
@@ -121,26 +137,30 @@ class Part(msgspec.Struct, frozen=True):
 
     @property
     def stamp(self) -> str:
-        """The run's ID and a hash. If the hash changes, the part has to be restarted."""
-        # Losing the site that pushes to the Hub is no reason to restart the next one.
+        """The run's ID and a hash of the part's configuration, as "ID-HASH".
+
+        An engine stores the stamp when it starts the part. If a later `atoll up` computes a
+        different stamp, it restarts the part.
+        """
+        # If another site becomes the one that pushes to the Hub, that is no reason to restart it.
         env = {name: value for name, value in self.table.env.items() if name != KEEPS_OFF_HUB}
         table = dataclasses.replace(self.table, env=env)
-        lasting = replace(self, table=table, places=(), continues=False)
-        text = msgspec.json.encode(lasting, order="sorted")
+        hashed = replace(self, table=table, places=(), continues=False)
+        text = msgspec.json.encode(hashed, order="sorted")
         return f"{self.run_id}-{hashlib.sha256(text).hexdigest()[:10]}"
 
     @property
     def placement(self) -> str:
-        """Stands for its place, in a store that the sites can read."""
+        """A hash that identifies the part's place without revealing it to readers of the store."""
         return hashlib.sha256(f"{self.run_id} {self.table.on}".encode()).hexdigest()
 
     @property
     def master_port(self) -> int:
-        """Where its nodes meet. Two sites on one machine need different ports."""
+        """The port for torch.distributed. Two sites on one machine need different ports."""
         return 10_002 + zlib.crc32(f"{self.run} {self.name}".encode()) % 9998
 
     def to_files(self, work: bytes | None) -> dict[str, bytes]:
-        """The files for its folder."""
+        """The part's files, by name. `work` is the packed working folder, if there is one."""
         lines = (f"export {name}={shlex.quote(value)}\n" for name, value in self.secrets.items())
         files = {
             SCRIPT: script_of(self).encode(),
@@ -153,12 +173,12 @@ class Part(msgspec.Struct, frozen=True):
 
 
 def syncers_folder(run_id: str) -> PurePosixPath:
-    """Where a syncer on another machine has its run folder, within the folder of its part."""
+    """The run folder of a syncer on another machine, relative to the folder of its part."""
     return PurePosixPath(f"run-{run_id}")
 
 
 def syncers_store(run: str, run_id: str) -> PurePosixPath:
-    """Where it has the run's log and versions."""
+    """The folder with that syncer's log and model versions, relative to the folder of its part."""
     return syncers_folder(run_id) / "state" / run
 
 
@@ -171,23 +191,34 @@ PartPhase = Literal["waiting", "running", "over", "failed", "stopped"]
 
 
 class PartState(NamedTuple):
-    """What an engine knows about a part. `stopped` ones can be started again."""
+    """What an engine knows about a part.
+
+    phase      meaning
+    waiting    it is in a queue, or waits for machines
+    running    its `start.sh` is running
+    over       it has exited with 0
+    failed     it has exited with 2, or can't start: the user has to fix something
+    stopped    it was never started, was told to stop, or was killed. It can be started again
+    """
 
     phase: PartPhase
     stamp: str = ""
+    """The `Part.stamp` with which the part was started; empty if unknown."""
     why: str = ""
+    """The engine's explanation of the phase, such as "in Slurm's queue (Priority)"."""
     node: NodeState = NodeState()
 
     @property
     def is_active(self) -> bool:
-        """Whether it runs, or will run without our help."""
+        """Whether the part is running, or will start without another `atoll up`."""
         return self.phase in ("waiting", "running")
 
     @property
     def is_cut_off(self) -> bool:
         """Whether the command has trained, and then crashed or was stopped before it finished."""
-        if self.phase == "over":  # the run may have ended while it was being started again
-            return self.node.has_stepped and bool(self.node.why) and self.node.stage != "running"
+        if self.phase == "over":  # the run may have ended while the command was being restarted
+            was_restarting = bool(self.node.why) and self.node.stage != "running"
+            return self.node.has_stepped and was_restarting
         return self.node.has_stepped and self.phase in ("failed", "stopped")
 
     def is_of_other_run(self, run_ids: Collection[str]) -> bool:
@@ -196,7 +227,11 @@ class PartState(NamedTuple):
 
     @staticmethod
     def of_folder(stamp: str, end: str, node: str) -> PartState:
-        """From a part's files. `end` is "running", or its script's exit code, if that is known."""
+        """Build the state from the files in a part's folder.
+
+        `end` is "running", the exit code of `start.sh`, or empty. `node` is the text of
+        `state.json`.
+        """
         phases: dict[str, PartPhase] = {"running": "running", "0": "over", str(MISTAKE): "failed"}
         return PartState(phases.get(end, "stopped"), stamp, node=node_state_in(node))
 
@@ -242,7 +277,11 @@ def _environment_of(part: Part) -> dict[str, str]:
 
 
 def python_command_of(command: str) -> tuple[str, ...]:
-    """The words that start a command's Python, or else its program, whose first line may say."""
+    """The words that start a training command's Python, or else the command's program.
+
+    "uv run train.py" gives `uv run python`. "torchrun train.py" gives `torchrun`, and `start.sh`
+    then reads the Python from that program's `#!` line.
+    """
     words = shlex.split(command)
     if words[1:2] == ["run"] and PurePosixPath(words[0]).name in _RUNNERS:
         pythons = [number for number, word in enumerate(words) if _PYTHON.fullmatch(word)]
@@ -252,4 +291,4 @@ def python_command_of(command: str) -> tuple[str, ...]:
 
 _PYTHON = re.compile(r"(.*/)?python[0-9.]*")
 _RUNNERS = ("uv", "poetry", "pdm", "pipenv", "pixi", "hatch", "conda", "mamba", "micromamba")
-"""With `run`, these programs choose an environment."""
+"""Tools whose `run` subcommand chooses a Python environment."""

@@ -1,17 +1,18 @@
-"""The one rule for restarts, for the syncer and for every site.
+"""The rule for restarting a failed command. The supervisor uses it for the syncer and all sites.
 
-A command that has failed is started again. The pause doubles each time, up to a minute. A command
-that has got somewhere, and has run for `HEALTHY_S`, starts with a clean record. Time alone isn't
-enough: a site may compile for minutes, and then run out of memory in its second step, every time.
-Any other command is given up:
+A command that has failed is started again, after a pause that doubles each time, up to a minute.
+The count of failures is reset by a *healthy* start: one that has contributed to the run, and has
+lasted for `HEALTHY_S`. Time alone isn't enough: a site may compile for minutes, and then run out of
+memory in its second step, every time. The supervisor gives up in four cases:
 
-    after                          if                                     exit code
-    2 crashes at one position      it wasn't killed                       2
-    3 failures in a row            it has never worked, by its own fault  2
-    10 failures in a row           a scheduler can try another node       1
-    10 failures and an hour        it has to stay on this node            2
+    after                          if                                        exit code
+    2 crashes at the same step     neither was caused by a signal            2
+    3 failures in a row            there was no healthy start and no outage  2
+    10 failures in a row           a scheduler can try another node          1
+    10 failures and an hour        the command has to stay on this node      2
 
-A machine that a part can't leave costs money in any case, so an hour of trying is cheap there.
+In the last case the machine costs money whether or not the command runs, so an hour of trying is
+cheap.
 """
 
 from __future__ import annotations
@@ -31,43 +32,47 @@ KEEPS_FAILING = 1
 
 @dataclass(frozen=True, slots=True)
 class FailedStart:
-    """How one start of a command has ended."""
+    """The facts about one failed start of a command."""
 
     worked_s: float = 0.0
-    """How long it took part in the run."""
+    """For how long the command took part in the run."""
     has_progressed: bool = False
-    """Whether it has done the run any good: see "trained" in `common/protocol/site.py`."""
+    """Whether the command has contributed to the run: see "trained" in `common/protocol/site.py`.
+    """
     is_outage: bool = False
-    """Whether something that it needs was away. That says nothing about the command."""
+    """Whether the syncer or the store was unreachable. That says nothing about the command."""
     was_killed: bool = False
+    """Whether a signal has ended the command."""
     position: str = ""
-    """Where its loop has failed by itself, if it has (`core/outcomes.py`)."""
+    """The step at which the loop has crashed, such as "step 40 of 1,000"; empty if unknown."""
     why: str = ""
     has_crashed: bool = False
-    """Whether it has failed by itself: not by a signal, or for lack of a syncer."""
+    """Whether the command has failed by itself, and not through a signal or an outage."""
 
 
 @dataclass(slots=True)
 class Restarts:
-    """Call `failed` after each failure, and then read the other members."""
+    """One command's record of failures. Call `failed`, and then read `exit_code` and `pause_s`."""
 
     may_move: bool
-    """Whether a scheduler would start it on another node."""
+    """Whether a scheduler would start the command again on another node."""
     healthy_s: float = HEALTHY_S
     """With 0, every start counts as healthy."""
     num_failures: int = 0
-    """How many in a row."""
+    """The number of failures in a row."""
     pause_s: float = 0.0
+    """How long to wait before the next start."""
     exit_code: int | None = None
-    """Set once the command is given up."""
+    """The supervisor's exit code if it should give up; None if it should restart the command."""
     repeated_position: str = ""
-    """The position at which it has failed twice, if that is the reason."""
+    """The position at which the command has crashed twice; empty if there is none."""
     _positions: set[str] = field(default_factory=set)
     _may_work: bool = False
+    """Whether there was a healthy start or an outage, so that the command itself may be fine."""
     _failing_since_s: float = 0.0
 
     def failed(self, now_s: float, failure: FailedStart) -> None:
-        """Decide what happens next."""
+        """Record a failure, and update `exit_code` and `pause_s`."""
         has_worked = failure.has_progressed and failure.worked_s >= self.healthy_s
         is_healthy = has_worked or not self.healthy_s
         if is_healthy or self.num_failures == 0:
@@ -78,7 +83,7 @@ class Restarts:
             self.repeated_position = failure.position
         self._positions.add(failure.position)
         self.exit_code = MISTAKE if self.repeated_position else self._exit_code(now_s)
-        if failure.was_killed or self.num_failures == 1:  # waiting cures nothing after a kill
+        if failure.was_killed or self.num_failures == 1:  # after a kill, waiting doesn't help
             self.pause_s = FIRST_PAUSE_S
         else:
             self.pause_s = next_pause_s(self.pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)

@@ -1,4 +1,10 @@
-"""A site's command, as a job for the supervisor: its environment, and what each ending means."""
+"""Adapts a site's training command to the supervisor, for both `atoll run` and `atoll up`.
+
+`SiteProgram` builds the command's environment, through which an unedited script finds its run. When
+the command has ended, `endings.after_attempt` decides what follows, from the outcome that the
+training processes have reported. This module only adds the I/O around that decision: it tells the
+syncer that the site has finished, and remembers on disk that the run is over.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +36,13 @@ from atoll.launcher.node.supervisor import CommandLine
 from atoll.learner.unedited import boot
 
 LAST_WORK_S, POLL_S = 3.0, 0.5
-"""How long a leaving learner's last work may take to end the run, and how often to ask."""
-RESTART_S = 30.0
-"""How long a syncer may take to start again."""
-LONG_WORD = 100
-"""Such a word is no option with a number, and a variable's size is limited."""
+"""How long to wait for the run to end after a command's last upload, and how often to poll."""
+SYNCER_RESTART_S = 30.0
+"""How long to wait for a syncer that may be restarting."""
+MAX_ARGUMENT_LENGTH = 100
+"""Longer arguments are left out of `ATOLL_COMMAND`: they can't be numeric options, and environment
+variables have a size limit.
+"""
 OVER_ALREADY = problems.ModelNotSaved("the run is over, and its syncer has exited")
 
 log = logging.getLogger("atoll.run")
@@ -42,26 +50,32 @@ log = logging.getLogger("atoll.run")
 
 @dataclass(frozen=True, slots=True)
 class SiteProgram:
-    """A `Program`. It gives `line` its environment. `place` is where `invite` was read from."""
+    """The supervisor's `Program` for a site."""
 
     line: CommandLine
+    """The user's training command, still without its environment."""
     invite: Invite
-    place: str
+    """The run's address, and this site's credentials."""
+    invite_source: str
+    """The path or bucket from which the command can read the invite."""
     name: str
+    """The site's name."""
     checkpoint: Path
+    """The folder in which the site keeps its copy of the model."""
 
     @property
-    def _over_file(self) -> Path:
-        """Once the site has seen the run end, this file has the run's id."""
+    def _ended_file(self) -> Path:
+        """The file that holds the run's ID once this site has seen the run end."""
         return self.checkpoint / f"{self.name}.over"
 
     def command(self) -> CommandLine | ExitReason:
-        """See `Program`."""
-        if self._was_over():
+        """The command with its environment, or a reason to exit if the run is already over."""
+        if self._is_run_gone():
             return ExitReason(0, explain(OVER_ALREADY, site.audience()))
         return replace(self.line, env=self._environment())
 
     def _environment(self) -> dict[str, str]:
+        # Python imports `sitecustomize.py` from this folder, which installs Atoll's hooks.
         paths = [str(Path(boot.__file__).parent), os.environ.get("PYTHONPATH", "")]
         curve = f"{self.name}-{self.invite.run_id[:12]}"
         # In Weights & Biases the sites form a group, and a restart continues the same curve.
@@ -71,71 +85,77 @@ class SiteProgram:
             "WANDB_RUN_ID": curve,
             "WANDB_RESUME": "allow",
         }
-        # Splits, shuffles and sets of labels come out the same at all sites, also without a seed.
-        # A run that goes on from a fetched model has another ID, but needs the same held-out rows.
+        # With one seed, all sites get the same splits, shuffles and order of sets, even if the
+        # script sets none. It comes from the run's name, not its ID: a run that continues from a
+        # fetched model has a new ID, but needs the same held-out samples.
         seed = str(zlib.crc32(self.invite.run.encode()))
+        arguments = [word for word in self.line.words if len(word) < MAX_ARGUMENT_LENGTH]
         return {
             **wandb,
             "PYTHONHASHSEED": seed,
-            **os.environ,
+            **os.environ,  # the user's variables override the defaults above
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
-            site.INVITE: self.place,
+            site.INVITE: self.invite_source,
             site.NAME: self.name,
             site.CHECKPOINT: str(self.checkpoint),
             site.RUN_ID: self.invite.run_id,
             site.CURVE: curve,
             site.SEED: seed,
-            site.COMMAND: json.dumps([word for word in self.line.words if len(word) < LONG_WORD]),
+            site.COMMAND: json.dumps(arguments),
         }
 
-    def _was_over(self) -> bool:
-        """Whether the run is known to have ended, and no syncer is left to ask.
+    def _is_run_gone(self) -> bool:
+        """Whether the run is known to have ended, and its syncer no longer answers.
 
-        While a syncer answers, the command starts: it gets the final model, or a larger budget.
+        While a syncer still answers, the command is worth starting: it gets the final model, or
+        finds that the run was extended.
         """
         with suppress(OSError):
-            if self._over_file.read_text() == self.invite.run_id:
+            if self._ended_file.read_text() == self.invite.run_id:
                 return not fetch_status(self.invite)
         with suppress(StoreError):
-            if self.invite.store:  # it keeps the last status
+            if self.invite.store:  # a store keeps the syncer's last status
                 has_ended = load_status(store_at(self.invite.store)).get("phase") == ENDED
                 return has_ended and not fetch_status(self.invite)
         return False
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Program`."""
+        """The likely reason, for the user, why the command hasn't tried to join the run."""
         return attempt.why_not_joining
 
     def joined(self) -> None:
-        """See `Program`."""
+        """Log that the command has joined, and ask the syncer to wait for its final loss."""
         log.info("the command has joined the run")  # some trainers hide the learner's log
         with suppress(OSError):
-            delete_file(self._over_file)  # the budget may have been raised
+            delete_file(self._ended_file)  # the run may have been extended
         announce_final_loss(self.invite, self.name)
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Program`."""
+        """Send the attempt's results to the syncer, and decide whether to exit or restart."""
         if attempt.has_seen_end:
-            self._note_end(attempt)
+            self._record_end_of_run(attempt)
         if attempt.finished_steps is not None:
             self._tell_done(attempt.finished_steps)
-        end = after_attempt(attempt, self.line.start_s, site.audience())
-        return RUN_IS_OVER if end == LEFT_EARLY and self._is_run_ending() else end
+        decision = after_attempt(attempt, self.line.start_s, site.audience())
+        if decision == LEFT_EARLY and self._is_run_ending():
+            return RUN_IS_OVER
+        return decision
 
-    def _note_end(self, attempt: Attempt) -> None:
+    def _record_end_of_run(self, attempt: Attempt) -> None:
+        """Remember that the run is over, and send the final model's loss to the dashboard."""
         with suppress(OSError):
-            self._over_file.parent.mkdir(parents=True, exist_ok=True)
-            self._over_file.write_text(self.invite.run_id)
+            self._ended_file.parent.mkdir(parents=True, exist_ok=True)
+            self._ended_file.write_text(self.invite.run_id)
         tell_final_loss(self.invite, self.name, _final_loss(attempt))
 
     def _tell_done(self, steps: int) -> None:
-        """The syncer may be restarting. If it stays away, `atoll up` tells it later."""
-        until_s = time.monotonic() + RESTART_S
+        """Tell the syncer that the loop has finished. If this fails, `atoll up` does it later."""
+        until_s = time.monotonic() + SYNCER_RESTART_S
         while not tell_done(self.invite, self.name, steps) and time.monotonic() < until_s:
             time.sleep(POLL_S)
 
     def _is_run_ending(self) -> bool:
-        """The last work of a command that has just left may be all that the run needed."""
+        """Wait briefly for the run to end: the command's last upload may have completed it."""
         until_s = time.monotonic() + LAST_WORK_S
         while fetch_status(self.invite).get("phase") not in (FINISHING, ENDED):
             if time.monotonic() > until_s:
@@ -145,7 +165,7 @@ class SiteProgram:
 
 
 def _final_loss(attempt: Attempt) -> float | None:
-    """The first held-out loss after the run's end. A later one may be of another model."""
+    """The first held-out loss reported after the run's end. Later ones may be of another model."""
     shown = (event.text.rpartition("=") for event in attempt.events if event.kind == "shown")
     losses = (float(value) for name, _, value in shown if name in HELD_OUT)
     return next(filter(math.isfinite, losses), None)

@@ -1,8 +1,11 @@
-"""What a node tells `atoll up` about itself, in a file that every engine but SkyPilot can read.
+"""The file `state.json`, in which a node's supervisor tells `atoll up` how its command is doing.
+
+A node goes through these stages, and skips `unreachable` if the syncer answers at once:
 
     setting_up ─► unreachable ─► starting ─► running ─► restarting ─► starting ...
 
-`up` decides by this state. It only reads a log in order to show it.
+Every engine except SkyPilot can read the file. `atoll up` bases its decisions on this state, and
+only reads a node's log in order to show it.
 """
 
 from __future__ import annotations
@@ -21,50 +24,57 @@ STATE = "state.json"
 
 
 class LastHeard(msgspec.Struct, frozen=True):
-    """What a site has last heard of its run. If the syncer's machine vanishes, that is all."""
+    """A few fields of the run's `Status`, from the last time that a site polled the syncer.
+
+    If the syncer's machine is lost, this is all that `atoll up` and `atoll down` know about the
+    run.
+    """
 
     progress: float = 0.0
+    """The fraction of the run that is trained, from 0 to 1."""
     merges_as_new: bool = False
     training: str = ""
     has_whole_loops: bool = False
     account: Account = Account()
+    """What the run has used and cost so far."""
 
 
 class BestCheckpoint(msgspec.Struct, frozen=True, order=True):
-    """The checkpoint that a site's trainer calls its best. A lower score is better."""
+    """The checkpoint that a site's trainer considers its best. A lower score is better."""
 
     score: float
     path: str
 
 
 class NodeState(msgspec.Struct, frozen=True):
-    """`running` means that the command has joined the run, or that the syncer answers."""
+    """The contents of `state.json`."""
 
     stage: Literal["setting_up", "unreachable", "starting", "running", "restarting"] = "setting_up"
+    """"running" means that a site's command has joined the run, or that the syncer answers."""
     why: str = ""
     """Why the syncer is unreachable, or how the command last ended."""
     has_stepped: bool = False
-    """Whether the command has taken a step. The run's status may say so many seconds later."""
+    """Whether the command has taken a step. The syncer's status may show that much later."""
     has_learner: bool = False
-    """Whether one of its processes has joined, and hasn't left yet."""
+    """Whether one of the command's processes has joined the run, and hasn't left yet."""
     num_crashes: int = 0
-    """How often the command has failed by itself: not by a signal, or for lack of a syncer."""
+    """How often the command has failed by itself, and not through a signal or an outage."""
     finished_steps: int | None = None
-    """Set once the command has exited after its loop had ended by itself."""
+    """The loop's number of steps, once it has ended by itself and the command has exited."""
     is_sent_home: bool = False
-    """Whether the site has exited because the run is suspended, or has stopped it."""
+    """Whether the site has exited because the run is suspended, or has stopped this site."""
     encoded_problem: str = ""
     """The problem that has made the site exit, if any (`problems.encode`)."""
     is_writing: bool = False
     """Whether the command has written or sent anything lately (`supervisor.IDLE_S`)."""
     warnings: tuple[str, ...] = ()
-    """What Atoll has warned of inside the command."""
+    """The warnings that Atoll has logged inside the command, for `atoll up` to show."""
     heard: LastHeard = LastHeard()
     best: BestCheckpoint | None = None
 
 
 def node_state_in(text: str) -> NodeState:
-    """Read the file. A node that hasn't written one yet is still setting up."""
+    """Parse `state.json`. If the file is empty or invalid, the node counts as still setting up."""
     try:
         return msgspec.json.decode(text, type=NodeState)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -72,19 +82,22 @@ def node_state_in(text: str) -> NodeState:
 
 
 class StateFile:
-    """Keeps the state in a part's folder. Under a plain `atoll run`, there is no such folder."""
+    """Holds a node's state, and writes each change to `state.json` in the folder `home`.
+
+    Under a plain `atoll run` there is no such folder, and the state stays in memory.
+    """
 
     def __init__(self, home: Path | None = None) -> None:
         self._home, self.state = home, NodeState()
         self._lock = threading.Lock()
 
     def update(self, **changes: Any) -> None:
-        """Change some fields. Any thread may call this."""
+        """Change some fields, and replace the file atomically. Any thread may call this."""
         with self._lock:
             before, self.state = self.state, msgspec.structs.replace(self.state, **changes)
             if self._home is None or self.state == before:
                 return
-            new = self._home / f"node-{socket.gethostname()}.new"  # nodes may share the folder
+            draft = self._home / f"node-{socket.gethostname()}.new"  # nodes may share the folder
             with suppress(OSError):  # a full disk mustn't stop the training
-                new.write_bytes(msgspec.json.encode(self.state))
-                new.replace(self._home / STATE)
+                draft.write_bytes(msgspec.json.encode(self.state))
+                draft.replace(self._home / STATE)

@@ -1,16 +1,17 @@
 """A node's supervisor: runs a command until the run is over, restarts it, and says why it ended.
 
-The command is a site's (`site_program.py`) or the syncer (`syncer_program.py`).
-`restarts.py` has the rule.
+The command is a site's training command (`site_program.py`) or the syncer (`syncer_program.py`).
+Its processes report to the supervisor through an *events file*. The supervisor holds a lock on that
+file, and releases the lock to tell them to leave the run (`common/protocol/site.py`).
 
     exit code   meaning                                    what a scheduler should do
     0           the run or this site's work is over        nothing
-    2           a mistake that a restart won't cure,       tell somebody
+    2           a mistake that a restart won't fix,        tell somebody
                 or the run is suspended
     75          it was told to stop, and has left          start it again later
     1           it keeps failing, but may work later       start it again, perhaps elsewhere
 
-`endings.py` decides which of these it is.
+`endings.py` chooses the exit code, and `restarts.py` has the rule for restarts.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ from atoll.launcher.node.restarts import FailedStart, Restarts
 from atoll.launcher.node.state import BestCheckpoint, StateFile
 
 REMIND_S = 45.0
-"""When to say that the command hasn't joined yet. The interval then doubles."""
+"""When to log that the command hasn't joined the run yet. The interval then doubles."""
 EXIT_S = 3.0
-"""How long the command's processes get to exit, once no learner is left among them."""
-STALLED_S = 10.0
-"""How long a command that the run has stopped gets to exit by itself."""
+"""How long the command's remaining processes get between SIGTERM and SIGKILL."""
+DISMISSED_S = 10.0
+"""How long a command gets to exit by itself after the run has told it to stop."""
 POLL_S = 0.1
-WARNINGS_S, MOST_WARNINGS = 2.0, 20
-"""How often to look for new warnings while the command trains, and how many to pass on."""
+WARNINGS_S, MAX_WARNINGS = 2.0, 20
+"""How often to read the events file while the command trains, and how many warnings to report."""
 IDLE_S, ACTIVITY_S = 600.0, 10.0
 """After how long without any output a command counts as idle, and how often to check that."""
 STARTING_AGAIN = "starting it again"
@@ -57,73 +58,78 @@ log = logging.getLogger("atoll.run")
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """What to start."""
+    """A command to start, with its environment and time limits."""
 
     words: Sequence[str]
     env: dict[str, str] = field(default_factory=dict)
     leave_s: float = LEAVE_S
-    """How long it gets to stop in order, unless its learners say that they need longer."""
+    """How long the command gets after a stop signal, unless its learners ask for more time."""
     start_s: float = 0.0
-    """How long it may take to begin joining the run; 0 means no limit."""
+    """How long the command may take to begin joining the run; 0 means no limit."""
     keeps_stdout: bool = False
-    """Whether its output goes to standard error instead."""
+    """Whether the caller needs standard output for itself. The command then prints to stderr."""
 
 
 class Program(Protocol):
-    """What differs between a site and the syncer."""
+    """The part of supervising that differs between a site and the syncer."""
 
     def command(self) -> CommandLine | ExitReason:
         """What to start next, or why there is nothing left to do."""
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """Why none of its processes has tried to join the run."""
+        """The likely reason, for the user, why the command hasn't tried to join the run."""
 
     def joined(self) -> None:
-        """It has joined the run."""
+        """Called once in each attempt, when the command has joined the run."""
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """Its processes are gone. Returns why the job is over, or how this start has failed."""
+        """Called when the command's processes are gone.
+
+        Returns why the supervisor exits, or a `FailedStart` if the command may be restarted.
+        """
 
 
 class Supervisor:
-    """Call `run` in the main thread."""
+    """Keeps one `Program` running. Call `run` in the main thread, because it handles signals."""
 
     def __init__(self, program: Program, restarts: Restarts, report: StateFile) -> None:
         self._program, self._restarts, self._report = program, restarts, report
-        self._told_at_s: float | None = None
-        """When it was told to stop."""
+        self._stop_signal_s: float | None = None
+        """When the first stop signal arrived; None if there was none."""
         self._is_hurried = False
+        """Whether the user has pressed Ctrl-C again, and doesn't want to wait."""
 
     def run(self) -> ExitReason:
-        """Run the job until it is over, is stopped, or is given up."""
+        """Run and restart the command until it is done, is stopped, or has failed too often."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            if signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores SIGHUP: keep it so
                 signal.signal(number, self._on_signal)
         while not self._is_stopping:
             command = self._program.command()
             if isinstance(command, ExitReason):
                 return command
-            attempt = self._attempt(command)
+            attempt = self._run_once(command)
             self._report.update(finished_steps=attempt.finished_steps)
-            end = self._program.ended(attempt)
-            reason = self._after_failure(end) if isinstance(end, FailedStart) else end
-            if reason:
+            ending = self._program.ended(attempt)
+            if isinstance(ending, ExitReason):
+                return ending
+            if reason := self._after_failure(ending):
                 return reason
         return STOPPED
 
     @property
     def _is_stopping(self) -> bool:
-        return self._told_at_s is not None
+        return self._stop_signal_s is not None
 
     def _on_signal(self, number: int, _: object) -> None:
-        """Schedulers repeat SIGTERM, so only a second Ctrl-C cuts leaving short."""
-        if self._told_at_s is None:
-            self._told_at_s = time.monotonic()
+        """Begin to stop. Schedulers repeat SIGTERM, so only a second Ctrl-C skips the waiting."""
+        if self._stop_signal_s is None:
+            self._stop_signal_s = time.monotonic()
         elif number == signal.SIGINT:
             self._is_hurried = True
 
     def _after_failure(self, failure: FailedStart) -> ExitReason | None:
-        """Give up, or wait until the next start is due."""
+        """Return the reason to give up, or else wait until the next start is due."""
         restarts = self._restarts
         if reason := after_failure(restarts, failure, time.monotonic()):
             return reason
@@ -135,14 +141,15 @@ class Supervisor:
             time.sleep(POLL_S)
         return None
 
-    def _attempt(self, command: CommandLine) -> Attempt:
-        """Run the command once. None of its processes outlives this call for long."""
+    def _run_once(self, command: CommandLine) -> Attempt:
+        """Run the command once, and kill whatever is left of its processes afterwards."""
         attempt = Attempt()
         self._report.update(stage="starting", is_writing=True)
         with tempfile.NamedTemporaryFile(prefix="atoll-run-") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             events = Path(file.name)
-            # In a session of its own, so that Ctrl-C doesn't end a launcher before its learner.
+            # In a session of its own, so that Ctrl-C doesn't end a launcher such as torchrun
+            # before its workers have left the run.
             process = subprocess.Popen(
                 command.words,
                 env=command.env | {site.EVENTS: str(events), site.LEAVE_S: str(command.leave_s)},
@@ -152,30 +159,37 @@ class Supervisor:
             try:
                 self._watch(process, events, attempt, command.start_s)
                 fcntl.flock(file, fcntl.LOCK_UN)  # tells the learners to leave
-                while self._may_still_leave(max(command.leave_s, attempt.needed_s)):
-                    attempt.events, attempt.exit_code = site.events_in(events), process.poll()
-                    is_saving = attempt.has_seen_end and attempt.exit_code is None
-                    if not attempt.has_learner and not is_saving:
-                        break
-                    time.sleep(POLL_S)
+                self._wait_until_left(process, events, attempt, command.leave_s)
             finally:
-                _end(process)
-            self._read(events, attempt)
+                _kill_remaining(process)
+            self._read_events(events, attempt)
         attempt.is_stopped = self._is_stopping
         return attempt
 
-    def _may_still_leave(self, leave_s: float) -> bool:
-        if self._told_at_s is None or self._is_hurried:
-            return False
-        return time.monotonic() < self._told_at_s + leave_s
+    def _wait_until_left(
+        self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt, leave_s: float
+    ) -> None:
+        """After a stop signal, give the command time to leave the run and save a final model."""
+        while self._has_time_to_leave(max(leave_s, attempt.needed_s)):
+            attempt.events, attempt.exit_code = site.events_in(events), process.poll()
+            is_saving = attempt.has_seen_end and attempt.exit_code is None
+            if not attempt.has_learner and not is_saving:
+                return
+            time.sleep(POLL_S)
 
-    def _read(self, events: Path, attempt: Attempt) -> None:
+    def _has_time_to_leave(self, leave_s: float) -> bool:
+        if self._stop_signal_s is None or self._is_hurried:
+            return False
+        return time.monotonic() < self._stop_signal_s + leave_s
+
+    def _read_events(self, events: Path, attempt: Attempt) -> None:
+        """Read the events file into `attempt`, and update the node's state from it."""
         attempt.events = site.events_in(events)
         new = [event.text for event in attempt.events if event.kind == "warning"]
         warnings = tuple(dict.fromkeys([*self._report.state.warnings, *new]))
-        self._report.update(warnings=warnings[:MOST_WARNINGS], has_learner=attempt.has_learner)
-        for event in [event for event in attempt.events if event.kind == "best"][-1:]:
-            score, _, path = event.text.partition(" ")
+        self._report.update(warnings=warnings[:MAX_WARNINGS], has_learner=attempt.has_learner)
+        if bests := [event.text for event in attempt.events if event.kind == "best"]:
+            score, _, path = bests[-1].partition(" ")
             self._report.update(best=BestCheckpoint(float(score), path))
         if attempt.has("stepped"):
             self._report.update(has_stepped=True)
@@ -183,19 +197,24 @@ class Supervisor:
     def _watch(
         self, process: subprocess.Popen[bytes], events: Path, attempt: Attempt, start_s: float
     ) -> None:
-        """Wait until the command exits, has to be stopped, hangs, or takes too long to begin."""
-        began_s, remind_s, stalled_s = time.monotonic(), REMIND_S, math.inf
-        joined_s, read_s = None, 0.0
+        """Wait until the command exits, or until there is a reason to end it.
+
+        The reasons are a stop signal, a command that stays after the run has told it to stop, and a
+        command that hasn't begun to join within `start_s`.
+        """
+        began_s, joined_s = time.monotonic(), None
+        # These three times count from `began_s`.
+        remind_s, read_s, dismissed_s = REMIND_S, 0.0, math.inf
         output = OutputWatch(process.pid, began_s)
         while not self._is_stopping and process.poll() is None:
             time.sleep(POLL_S)
             took_s = time.monotonic() - began_s
             if joined_s is None or took_s > read_s + WARNINGS_S:
-                self._read(events, attempt)
+                self._read_events(events, attempt)
                 read_s = took_s
                 if attempt.is_dismissed:
-                    stalled_s = min(stalled_s, took_s)
-            if took_s > stalled_s + STALLED_S:
+                    dismissed_s = min(dismissed_s, took_s)
+            if took_s > dismissed_s + DISMISSED_S:
                 return
             if time.monotonic() > output.checked_s + ACTIVITY_S:
                 self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
@@ -216,15 +235,15 @@ class Supervisor:
         attempt.exit_code = process.poll()
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    """End what is left of the command's processes."""
+def _kill_remaining(process: subprocess.Popen[bytes]) -> None:
+    """End the command's remaining processes, first with SIGTERM and then with SIGKILL."""
     family = family_of(process.pid) if process.returncode is None else []
     with suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
-        os.killpg(process.pid, signal.SIGTERM)  # launchers pass this on to their own groups
+        os.killpg(process.pid, signal.SIGTERM)  # torchrun forwards this to its workers
         process.wait(EXIT_S)
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
-    for member in family:  # a launcher's workers may hang, in groups of their own
+    for member in family:  # hung workers may be in process groups of their own
         with suppress(psutil.Error):
             member.kill()
     process.wait()

@@ -1,4 +1,9 @@
-"""What runs on the syncer's node: `atoll syncer`, as a job for the supervisor."""
+"""Runs `atoll syncer` under a supervisor, on a node that `atoll up` has set up.
+
+`atoll part` calls `supervise_syncer`. A syncer that crashes is restarted, and resumes the run from
+its log. It isn't restarted once the run has ended, another syncer has taken over, or it has
+reported a mistake that the user must fix.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +33,16 @@ from atoll.launcher.node.supervisor import CommandLine, Supervisor
 from atoll.threads import exit_on_crash, new_thread
 
 FENCED = 3
-"""The syncer's exit code if another one has taken over the run."""
+"""The syncer's exit code if another syncer has taken over the run."""
 POLL_S = 60.0
+"""How often to check whether the run has ended or is suspended."""
 LEAVE_S = 40.0
-"""How long it gets to write a last snapshot."""
+"""How long the syncer gets after a stop signal, to write a last snapshot."""
 
 
 def supervise_syncer(part: Part, home: Path) -> ExitReason:
-    """Run the syncer on this node, in its folder `home`."""
-    if part.table.on == HERE:  # it uses the user's own run folder
+    """Run the syncer on this node, and return why it has ended. `home` is the part's folder."""
+    if part.table.on == HERE:  # on the user's machine, the run folder exists already
         folder = RunFolder(Path(part.table.folder))
     else:
         folder = RunFolder(home / syncers_folder(part.run_id))
@@ -46,62 +52,66 @@ def supervise_syncer(part: Part, home: Path) -> ExitReason:
     folder.begin(parse(tomllib.loads(part.settings)))
     program = SyncerProgram(part, folder)
     if part.max_alone_s and not part.keeps_serving:
-        new_thread("needless", program.stop_if_needless, on_crash=exit_on_crash).start()
-    # Another node would rarely help: it needs no GPU, and mostly fails because its store is away.
+        new_thread("needless", program.stop_when_unused, on_crash=exit_on_crash).start()
+    # Another node would rarely help: a syncer mostly fails because its store is unreachable.
     restarts = Restarts(may_move=False, healthy_s=part.healthy_s)
     return Supervisor(program, restarts, StateFile(home)).run()
 
 
 @dataclass(frozen=True, slots=True)
 class SyncerProgram:
-    """A `Program`. Unlike a trainer's, the syncer's exit code can be trusted."""
+    """The supervisor's `Program` for the syncer. Unlike a trainer's, its exit code is reliable."""
 
     part: Part
     folder: RunFolder
 
     def command(self) -> CommandLine:
-        """See `Program`."""
+        """The syncer's command, with the path of the run's settings as its last argument."""
         words = [*shlex.split(self.part.table.command), str(self.folder.resolved)]
         placement = {site.PLACEMENT: self.part.placement} if self.part.has_store else {}
         return CommandLine(words, dict(os.environ) | placement, leave_s=LEAVE_S)
 
     def why_not_joining(self, attempt: Attempt) -> str:
-        """See `Program`."""
+        """Why the syncer doesn't answer yet. For a syncer, "joined" means that it answers."""
         return "Atoll is still loading"
 
     def joined(self) -> None:
-        """See `Program`. The syncer logs that itself."""
+        """Do nothing: the syncer logs its own start."""
 
     def ended(self, attempt: Attempt) -> ExitReason | FailedStart:
-        """See `Program`."""
+        """Decide from the exit code and the run's saved phase whether to exit or restart."""
         if attempt.exit_code == FENCED:
             return ExitReason(site.MISTAKE, "another syncer has taken over the run")
         if attempt.exit_code == site.MISTAKE:
             outcome = attempt.outcome
             why = outcome.why if isinstance(outcome, Refused) else "see the syncer's error above"
             return ExitReason(site.MISTAKE, why)
-        has_exited = attempt.exit_code == 0 or attempt.is_stopped
-        if has_exited and not self.part.keeps_serving and self._saved_phase() == ENDED:
+        has_exited_in_order = attempt.exit_code == 0 or attempt.is_stopped
+        if has_exited_in_order and not self.part.keeps_serving and self._saved_phase() == ENDED:
             return RUN_IS_OVER
         if attempt.is_stopped and self._saved_phase() == SUSPENDED:
             return ExitReason(site.MISTAKE, "the run is suspended: repeat `atoll up` to go on")
         if attempt.is_stopped:
             return STOPPED
-        # It only has to answer, and its errors are temporary unless they say otherwise.
+        # A syncer that has answered counts as having worked. Any other error is taken to be
+        # temporary, like an outage, so the syncer gets the longest series of restarts.
         return replace(attempt.as_failure(has_progressed=attempt.has("joined")), is_outage=True)
 
-    def stop_if_needless(self) -> None:
-        """Otherwise a syncer would stay for ever if it was restarted after the run's end, or if the
-        run is suspended.
+    def stop_when_unused(self) -> None:
+        """Stop the supervisor once the run has been over or suspended for `max_alone_s`.
+
+        Otherwise the syncer would stay forever in a suspended run, or if it was restarted after the
+        run's end.
         """
-        needed_s = time.monotonic()
-        while time.monotonic() - needed_s < self.part.max_alone_s:
+        last_needed_s = time.monotonic()
+        while time.monotonic() - last_needed_s < self.part.max_alone_s:
             time.sleep(min(POLL_S, self.part.max_alone_s / 4))
             if self._saved_phase() not in (ENDED, SUSPENDED):
-                needed_s = time.monotonic()
+                last_needed_s = time.monotonic()
         os.kill(os.getpid(), signal.SIGTERM)
 
     def _saved_phase(self) -> str | None:
+        """The run's phase in the last status that the syncer has saved; None if unknown."""
         with suppress(StoreError):
             return load_status(self.folder.blobs()).get("phase")
         return None

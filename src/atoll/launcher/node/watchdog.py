@@ -1,11 +1,16 @@
-"""When a site only costs money, and has to be stopped. This has no clock, and calls nobody.
+"""Decides when to stop a site that only wastes machine time.
 
-the site                                    exit code
-is still loading when the run ends          0
-is still loading when the run is suspended  2
-hasn't heard from the syncer for long       2, since nobody may be left to end it
-has a command that is frozen                2
-has a command that hangs after the end      2
+`keeper.py` polls the syncer, and hands each result to this module, which reads no clock and does no
+I/O. A site is *loading* until its command has joined the run.
+
+    the site                                                      exit code
+    is still loading when the run ends                            0
+    is still loading when the run is suspended                    2
+    hasn't heard from the syncer for `max_alone_s`                2
+    has joined, but the syncer has missed it for `max_alone_s`    2
+    writes nothing, over an hour after the run's end              2
+
+Exit code 2 tells a scheduler not to start the site again.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ from atoll.launcher.node.part import Part
 from atoll.launcher.node.state import NodeState
 
 SAVING_S = 3600.0
-"""After the run's end, a command gets this long in any case, and then for as long as it writes."""
+"""How long a command always gets after the run's end. After that, it has to keep writing output."""
 HUNG = ExitReason(
     site.MISTAKE,
     "the command was stopped: it had gone quiet without exiting, long after the run's end",
@@ -29,12 +34,12 @@ FROZEN = "the command was stopped: it hadn't answered the run for max_alone_s = 
 
 
 def is_alone(part: Part, poll: Poll) -> bool:
-    """Whether the syncer has been silent for too long."""
+    """Whether the syncer has been silent for longer than the part's `max_alone_s`."""
     return 0 < part.max_alone_s < poll.silent_s
 
 
 def why_not_start(part: Part, poll: Poll) -> ExitReason | None:
-    """Why a site that has just reached its run doesn't start its command."""
+    """The reason not to start the command, if the run is already over or suspended."""
     phase = poll.status.get("phase")
     if phase == ENDED and not (part.continues and poll.answers):
         return ExitReason(0, "the run is over")
@@ -42,25 +47,30 @@ def why_not_start(part: Part, poll: Poll) -> ExitReason | None:
 
 
 def _sent_home(poll: Poll) -> ExitReason:
+    """The reason to exit for a site whose run is suspended."""
     problem = problems.SiteSuspended(poll.status["why"])
     why, encoded = explain(problem, UP), problems.encode(problem)
     return ExitReason(site.MISTAKE, why, is_sent_home=True, encoded_problem=encoded)
 
 
 class Watchdog:
-    """Call `tick` after each poll."""
+    """Watches one site whose command was started. Call `tick` after each poll of the syncer."""
 
     def __init__(self, part: Part, now_s: float) -> None:
         self.part = part
-        self._going_s = self._present_s = now_s
+        self._training_s = now_s
+        """The last tick at which the run hadn't ended."""
+        self._present_s = now_s
+        """The last tick at which the command didn't seem frozen."""
 
     def tick(self, poll: Poll, node: NodeState, now_s: float) -> ExitReason | None:
-        """Why to stop the site now, if there is a reason."""
+        """The reason to stop the site now; None if it should keep running."""
         part, phase = self.part, poll.status.get("phase")
-        # A process that holds the interpreter's lock for good sends no reports, so the syncer
-        # can't tell it from one that has died.
-        is_missed = poll.answers and part.name in poll.status.get("missing", ())
-        if not (is_missed and node.has_learner):
+        # A process that never releases the GIL sends no reports. The syncer lists it as missing,
+        # and only this node can tell that it is still there.
+        is_missing = poll.answers and part.name in poll.status.get("missing", ())
+        seems_frozen = is_missing and node.has_learner
+        if not seems_frozen:
             self._present_s = now_s
         if 0 < part.max_alone_s < now_s - self._present_s:
             return ExitReason(site.MISTAKE, FROZEN.format(part.max_alone_s))
@@ -72,10 +82,10 @@ class Watchdog:
             may_reopen = part.continues and not node.has_stepped
             if is_loading and not may_reopen:
                 return ExitReason(0, "the run has ended before this site could join")
-            ended_for_s = max(now_s - self._going_s, poll.silent_s)
+            ended_for_s = max(now_s - self._training_s, poll.silent_s)
             return HUNG if ended_for_s > SAVING_S and not node.is_writing else None
         if is_alone(part, poll):
             why = f"the syncer hasn't answered for max_alone_s = {part.max_alone_s:g}"
             return ExitReason(site.MISTAKE, f"{why}. If the run isn't over, repeat `atoll up`")
-        self._going_s = now_s
+        self._training_s = now_s
         return None

@@ -1,7 +1,8 @@
 """The launcher's shell scripts, and the functions that prepare them for another machine.
 
 A remote machine may have no Atoll and no working Python yet, so the launcher sets it up with Bash.
-The scripts aren't installed there: their text is sent with each call.
+The scripts aren't installed there: their text is sent with each call. A *part* is the syncer or
+one site of a run (`node/part.py`).
 
     libraries, for `function_call`      whole programs, for `program` or `one_line`
     folders.sh      a part's folder     start.sh             sets up a node, and starts its part

@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # The only script that deletes files. Like deleting.py, it deletes only what Atoll has written.
-# It needs Bash 4 and GNU's tools. These are the files in a part's folder that it relies on:
+# It needs Bash 4 and GNU's tools, and relies on these files in the folder of a part (the syncer or
+# a site):
 #
 #   work/       the site's copy of the user's working folder, in which the command runs
 #   work.tgz    a newer copy that is still packed; empty once it is unpacked
@@ -57,7 +58,7 @@ load_copied_signatures() {
 
 # ---------------------------------------------------------------- updating the working copy
 
-# Unpacks work.tgz into work/. This repeats what the user has changed since the last copy, and
+# Unpacks work.tgz into work/. This applies the user's changes since the last upload, and
 # nothing else. Conflicts are reported in the file `copy-notes`. Call it in the part's folder.
 #
 #   the file at the site                      what happens
@@ -136,6 +137,7 @@ list_own_files() {
     return 0
 }
 
+# Lists the files in work/ that the user has uploaded, and that haven't changed since.
 list_untouched_copies() {
     local -A copied
     local entry name
@@ -148,6 +150,7 @@ list_untouched_copies() {
     done < <(cd work && printf '%s\0' "${!copied[@]}" | print_signatures)
 }
 
+# Lists the files in work/ that were written between `begun` and `set-up`.
 list_files_of_first_setup() {
     local not_older=()
     if [ -e begun ]; then
@@ -158,7 +161,8 @@ list_files_of_first_setup() {
     fi
 }
 
-# Every later setup writes into its virtual or conda environment again, so times don't help here.
+# Lists the files of virtual and conda environments in work/. Every later setup writes into these
+# again, so their times don't show that they belong to the setup.
 list_python_environments() {
     local environment
     find ./work -xdev -mindepth 2 \( -name pyvenv.cfg -o -name conda-meta \) -printf '%h\0' |
@@ -173,7 +177,8 @@ list_python_environments() {
 # If other files are left, it prints their folder, and the size, time and name of each.
 delete_part() {
     if cd "$part" 2>/dev/null; then
-        # `sort` waits for the whole list, which is computed from some of the listed files.
+        # `sort` waits for the whole list. Deleting earlier would remove files such as `copies`,
+        # from which the list is computed.
         list_own_files "$1" | sort -zu | delete_listed_files || exit
         find . -xdev -mindepth 1 -type d -empty -delete
         local real_folder

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
 # Makes, finds and reads the folders of a run's parts: ~/.atoll/RUN/PART (engines/shell.py).
+# A part is the syncer or one site.
 #
 # If the user has chosen a `folder` for a part, ~/.atoll/RUN/PART is a link to a folder in there.
 # A part's file `stamp` begins with its run's ID, which tells apart two runs with the same name.
@@ -114,6 +115,7 @@ list_parts() {
     done
 }
 
+# read_field FILE
 # The training command can write the part's files, so limit their size and drop our separator.
 read_field() {
     head -c 100000 "$part/$1" 2>/dev/null | tr -d '\0'

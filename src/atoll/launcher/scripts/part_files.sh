@@ -26,7 +26,7 @@ list_new_files() {
 }
 
 # list_files_that_are_no_results OWN_NAMES
-# See list_own_files in deleting.sh.
+# Lists Atoll's own files and the uploaded working folder: see list_own_files in deleting.sh.
 list_files_that_are_no_results() {
     enter_part_folder
     list_own_files "$1"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Starts a part again after its SSH machine has rebooted. This needs no root.
+# Starts a part (the syncer or a site) again after its SSH machine has rebooted. Needs no root.
 #
 # It uses the user's crontab if cron is running. Otherwise it uses a unit of the user's systemd, if
 # that starts at boot ("lingering"). Either one runs a script in the part's folder, and is removed
@@ -15,7 +15,7 @@ unit_folder=$HOME/.config/systemd/user
 unit=atoll-${run##*/}-${part##*/}-$HOSTNAME.service
 
 # enable_start_at_boot STAMP [NAME=VALUE...]
-# Has start_after_boot called at every boot, unless neither cron nor systemd can be used.
+# Arranges for start_after_boot to run at every boot, unless neither cron nor systemd can be used.
 enable_start_at_boot() {
     print_boot_script "$@" >"$boot_script"
     if is_cron_running && set_cron_line "@reboot bash -l \"$boot_script\" $cron_comment"; then
@@ -53,7 +53,7 @@ start_after_boot() {
     local last_code
     last_code=$(cat "$part/ended" 2>/dev/null)
     if [ "$last_code" = 0 ] || [ "$last_code" = 2 ] || is_part_running; then
-        return 0 # the part is done, needs a person, or was started meanwhile
+        return 0 # the part is done, needs the user, or was started meanwhile
     fi
     launch_in_background "$@"
     wait # systemd ends a unit when its first process exits

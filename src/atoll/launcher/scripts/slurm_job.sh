@@ -1,10 +1,11 @@
 #!/bin/bash
-# The script of a part's Slurm job. It runs in the part's folder, and runs start.sh on each node.
+# The Slurm job of a part (the syncer or a site). It starts in the part's folder, and runs start.sh
+# on each node.
 #
 #   what happens                                    what the Slurm job does
 #   the time limit is near (SIGUSR1)                stops the part in order, and requeues itself
 #   `scancel` or a preemption (SIGTERM)             exits. Slurm itself requeues a preempted job
-#   the part is done (0), or needs a person (2)     exits with that code
+#   the part is done (0), or needs the user (2)     exits with that code
 #   the part ends in any other way                  requeues itself, perhaps on other nodes
 
 signal_received=
@@ -20,6 +21,7 @@ run_on_all_nodes() {
     exec srun --kill-on-bad-exit=0 --wait=600 bash -c "$on_node" >&2
 }
 
+# srun forwards the end of its input to every node, where start.sh then stops in order.
 close_input_of_srun() {
     eval "exec $srun_input>&-"
 }
@@ -35,6 +37,7 @@ wait_for_srun() {
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -1)
 export MASTER_ADDR
 
+# As a coprocess, srun reads its input from a pipe that this script can close.
 coproc SRUN { run_on_all_nodes; }
 # shellcheck disable=SC2153  # `coproc` sets SRUN_PID
 srun_pid=$SRUN_PID

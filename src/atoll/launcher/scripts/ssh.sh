@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Starts, finds and stops the parts on an SSH machine, and lets sites open tunnels to it
-# (engines/ssh.py).
+# Starts, finds and stops a run's parts (the syncer and sites) on an SSH machine, and lets sites
+# open tunnels to that machine (engines/ssh.py).
 
 declare part # set by select_part in folders.sh
 

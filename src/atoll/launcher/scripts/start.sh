@@ -6,7 +6,7 @@
 #   start.sh check    only set up
 #   start.sh probe    set up, and test whether the syncer can be reached
 #
-# It exits with the supervisor's codes: 0 done, 1 try another node, 2 needs a person, 75 stopped.
+# It exits with the supervisor's codes: 0 done, 1 try another node, 2 needs the user, 75 stopped.
 #
 # The user's setup command runs in this shell, so our global names begin with "atoll_". On the
 # user's own machine this may be Bash 3.2 (macOS), but then no working copy is unpacked.
@@ -58,8 +58,10 @@ atoll_refuse() {
     atoll_finish 2
 }
 
+# Runs in the background in the mode "tied", and sends SIGTERM to the main script.
 atoll_stop_when_input_closes() {
-    # Close the part's lock, or the part would seem to be running after this script was killed.
+    # Close the lock file that engines/here.py has passed in. Otherwise this process would hold the
+    # lock, and the part would seem to be running after the main script was killed.
     eval "exec $ATOLL_LOCK>&-"
     read -r _
     kill $$
@@ -194,7 +196,8 @@ eval "$atoll_setup"$'\n\ntrue'
 set +eu
 trap - EXIT
 
-# Every file that is newer than `set-up` is a result. File times have steps of up to 10 ms.
+# `atoll down` takes files that are newer than `set-up` for results of the training. File times have
+# steps of up to 10 ms, so wait until a new file would be newer.
 if [ ! -e "$atoll_home/set-up" ]; then
     touch "$atoll_home/set-up"
     sleep 0.02
