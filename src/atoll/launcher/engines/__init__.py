@@ -140,7 +140,7 @@ class Engine(ABC):
         return {}
 
     def read_syncer(self) -> Part | None:
-        """The syncer's `Part` as it was prepared here; None if there is none, or no way to read it."""
+        """The syncer's `Part` as it was prepared here; None if it can't be read back."""
         raw = self.unchecked_syncer()
         return syncer_in(raw, self.run) if raw else None
 
@@ -164,7 +164,7 @@ class Engine(ABC):
         return True
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
-        """A command that forwards `local_port` on this machine to the `port` of a syncer here."""
+        """A command that forwards this machine's `local_port` to a syncer here."""
         raise EngineError(f"a syncer on {self.on} can't be reached through this machine")
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:

@@ -139,8 +139,8 @@ class Ray(Engine):
             )
             if num_fitting < part.table.nodes and not part.table.autoscales:
                 raise EngineError(
-                    f"{part.name} needs {part.table.nodes} x {bundle}, but {num_fitting} nodes have "
-                    "that: ask for less (see `ray status`), or set autoscales = true"
+                    f"{part.name} needs {part.table.nodes} x {bundle}, but {num_fitting} nodes "
+                    "have that: ask for less (see `ray status`), or set autoscales = true"
                 )
         return list(parts)
 
