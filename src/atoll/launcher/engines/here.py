@@ -126,12 +126,10 @@ class Here(Engine):
         found = {}
         for script in self._parts_folder.glob(f"*/{SCRIPT}"):
             home = script.parent
-            end = (
-                "running" if self._is_running(home.name) else _text_or_empty(home / "ended").strip()
-            )
-            found[home.name] = PartState.of_folder(
-                _text_or_empty(home / "stamp"), end, _text_or_empty(home / STATE)
-            )
+            is_running = self._is_running(home.name)
+            end = "running" if is_running else _text_or_empty(home / "ended").strip()
+            stamp, node = _text_or_empty(home / "stamp"), _text_or_empty(home / STATE)
+            found[home.name] = PartState.of_folder(stamp, end, node)
         return found
 
     def _is_running(self, name: str) -> bool:

@@ -5,7 +5,7 @@ a `NodeActor` on each, which runs the part's `start.sh`. If a script fails or a 
 `PartActor` starts over, with whichever nodes the cluster has by then.
 
 Atoll may not be installed on the cluster until the part's setup has run. So this module and
-`atoll.threads` are pickled by value, and must not import anything else from Atoll.
+`atoll.threads` are pickled by value. They must not import anything else from Atoll.
 """
 
 from __future__ import annotations

@@ -101,6 +101,7 @@ class Ssh(ShellEngine):
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         logins = on.partition("://")[2].split(",")
+        # To `Shell`, an empty login means this machine. "?" makes it report an invalid login.
         super().__init__(on, run, folder, [login or "?" for login in logins])
         self.num_machines = len(logins)
         self.syncer_on = f"ssh://{self._first.login}"
@@ -141,7 +142,7 @@ class Ssh(ShellEngine):
         tell = function_call("ssh.sh", "ask_part_to_stop")
         wait = function_call("ssh.sh", "wait_then_kill_part", STOP_S)
         disable = function_call("reboot.sh", "disable_start_at_boot")
-        for code in (tell, wait, disable):
+        for code in (tell, wait, disable):  # tell all nodes before waiting for any
             for node in self._nodes:
                 node.run(code, name, is_slow=code is wait)
 

@@ -33,8 +33,11 @@ class LastHeard(msgspec.Struct, frozen=True):
     progress: float = 0.0
     """The fraction of the run that is trained, from 0 to 1."""
     merges_as_new: bool = False
+    """Whether the run merges with the settings for a model that is trained from scratch."""
     training: str = ""
+    """The kind of training with which the run began: a code from `core/scaling.py`."""
     has_whole_loops: bool = False
+    """Whether the run ends when the sites' own loops end."""
     account: Account = Account()
     """What the run has used and cost so far."""
 

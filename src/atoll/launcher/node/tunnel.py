@@ -124,7 +124,7 @@ def tunnel_commands(tunnel: SshTunnel, ports: tuple[int, int], folder: Path) -> 
         f'-oUserKnownHostsFile="{hosts}"',
     ]
     ssh += [f"-oStrictHostKeyChecking={'yes' if known else 'accept-new'}", "-l", tunnel.user]
-    jumps: list[list[str]] = [[]]
+    jumps: list[list[str]] = [[]]  # the first choice is to use no jump host
     login = os.environ.get("SLURM_SUBMIT_HOST")
     if login:  # compute nodes often have no internet access, so also try via the login node
         jump = [*SSH, "-oStrictHostKeyChecking=accept-new", "-W", "[%h]:%p", login]
