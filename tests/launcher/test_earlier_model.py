@@ -14,8 +14,8 @@ from atoll.launcher.earlier_model import (
     RECEIPT,
     STARTED_ANEW,
     last_fetched,
-    leave_note,
     record_new_start,
+    write_note,
 )
 from atoll.launcher.model.parameters import Parameters
 from launcher.model.test_site_copy import LAYOUT
@@ -32,7 +32,7 @@ def fetched_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(model).mkdir(parents=True)
         Path(output).mkdir()
         parameters = Parameters(run, LAYOUT, {}, (), "syncer", ModelFiles())
-        Path(output, RECEIPT).write_text(leave_note(Path(model), parameters, "", ["id"], Account()))
+        Path(output, RECEIPT).write_text(write_note(Path(model), parameters, "", ["id"], Account()))
 
 
 def test_newest_model_of_the_run_is_found() -> None:

@@ -99,7 +99,7 @@ def test_runs_best_checkpoint_comes_home_from_any_site(engine: Engine) -> None:
     for name in "ab":
         train(engine, name, checkpoints(None))
     nodes = [nodes_of(engine, name) for name in "ab"]
-    OutputFolder("reef", "id", print).fetch(nodes, outputs.path_at_home("b", "out/checkpoint-10"))
+    OutputFolder("reef", "id", print).fetch(nodes, outputs.output_path_of("b", "out/checkpoint-10"))
     assert Path("reef-output/b/out/checkpoint-10/model.safetensors").exists()
 
 

@@ -1,6 +1,35 @@
-"""`atoll up` and `atoll down`: start a whole run from one machine, and end it.
+"""The launcher: `atoll up` starts a whole run from the user's machine, and `atoll down` ends it.
 
-`up.py` turns a run file into parts (`parts.py`), and has an engine start each at its place
-(`engines/`). From there on, `atoll.launcher.node` keeps them running. `down.py` undoes all that,
-and brings the results home.
+Four terms are used throughout:
+
+    part     the syncer or one site: a unit that is started, watched and stopped (`node/part.py`)
+    place    where a part runs, such as `here` or `ssh://me@box`. In the code it is called `on`
+    engine   the class that starts and stops parts at one kind of place (`engines/`)
+    log      the *run's* log is the syncer's durable state, from which the model can be rebuilt;
+             a *part's* log is what its processes have printed
+
+`atoll up` flows through these files. `up.py` drives all the steps, so start reading there.
+
+    1. request.py      holds the run file (`config/`) and the command's options. `experiment.py`
+                       detects whether the user's code has changed since the last `up`
+    2. preparation.py  does everything that has to happen before a part starts:
+         placement.py    asks each place what runs there, and chooses the syncer's place
+         parts.py        builds the parts, with their invites and routes to the syncer
+         rescue.py       if the run's log is lost, fetches a site's copy of the model
+         working_folder.py, atoll_package.py   pack the user's code and Atoll for uploading
+    3. up.py           starts the syncer, connects to it (`syncer_access.py`), and starts the sites:
+         model_upload.py   first uploads the model of an earlier run, if this run continues it
+         relay.py          forwards the traffic of sites that can't reach the syncer directly
+    4. core.py         decides after each poll what to show, stop or report, until the run is over.
+                       `health.py`, `log_excerpts.py` and `progress.py` prepare what the user sees
+
+Once started, a part is kept alive by a supervisor on its own machine (`node/`). A remote part
+doesn't need the user's machine any more, unless the syncer or the relay runs there.
+
+`atoll down` (`down.py`) finds the run's parts (`found_run.py`), stops them, and fetches the model
+(`model_search.py`, `model/`) and the sites' files (`outputs.py`). It leaves a note with the model,
+so that a new run can continue from it (`earlier_model.py`).
+
+`overview.py` serves `atoll watch` and `atoll ls`. `begin.py` is `atoll.begin`, which starts only a
+syncer, from Python.
 """

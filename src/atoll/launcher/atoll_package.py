@@ -1,4 +1,9 @@
-"""Packs this very Atoll, for machines that only have the trainer (`launcher/node/bring.py`)."""
+"""Packs the running copy of Atoll, so that users don't have to install it on remote machines.
+
+The SSH and Slurm engines upload this package along with the syncer or a site. On the remote
+machine, `launcher/node/bring.py` then makes it usable from the trainer's Python. Every machine
+therefore runs exactly the same Atoll code as the user's.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +22,17 @@ from atoll.launcher.working_folder import pack_private
 
 
 class Package(NamedTuple):
-    """The package and its program `bin/atoll` as a .tgz file, and a digest of their contents."""
+    """Atoll's files and the script `bin/atoll`, ready for uploading."""
 
     packed: bytes
+    """The contents of a .tgz file."""
     digest: str
+    """A hash of the contents. It names the folder that the package is unpacked into."""
 
 
 @cache
 def own_package() -> Package:
-    """The code that is running."""
+    """Pack the Atoll installation that this process is running from."""
     root = Path(atoll.__file__).parent
     paths = [path for path in root.rglob("*") if "__pycache__" not in path.parts and path.is_file()]
     files = {f"atoll/{path.relative_to(root)}": path.read_bytes() for path in sorted(paths)}
@@ -34,7 +41,11 @@ def own_package() -> Package:
 
 
 def brought_for(trainer: str, needs_bucket: bool) -> AtollCopy:
-    """What a part brings to a machine on which the command `trainer` runs, if any."""
+    """Describe the copy of Atoll for a remote machine: its digest, dependencies and Python.
+
+    `trainer` is the user's training command on that machine, or empty if there is none. With
+    `needs_bucket`, the dependencies include those of the `bucket` extra.
+    """
     requirements = []
     for line in metadata.requires("atoll") or ():
         requirement, _, condition = line.partition(";")

@@ -1,4 +1,8 @@
-"""`begin`: starts a run and its syncer from Python."""
+"""`atoll.begin`: creates a run and starts its syncer from Python, for example in a notebook.
+
+The syncer is the server that merges the learners' updates. This module runs the commands
+`atoll init` and `atoll syncer` as subprocesses. Unlike `atoll up`, it starts no learners.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_folder import RunFolder, free_port
 
 EXIT_S = 10.0
+"""How long this process waits at exit for the syncer to stop."""
 
 
 def begin(
@@ -37,19 +42,24 @@ def begin(
     if not path.exists():
         arguments = ["init", path, "--sites", learners, "--steps", steps, "--tokens", tokens]
         arguments += ["--at", at] if at else ["--address", f"127.0.0.1:{free_port()}"]
-        done = subprocess.run(_command(*arguments), capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise SettingsError(done.stderr.strip().removeprefix("atoll: "))
-    run = RunFolder(path)
-    command = _command("syncer", path, "--watch-stdin", "--json")
+        init = subprocess.run(
+            _atoll_command(*arguments), capture_output=True, text=True, check=False
+        )
+        if init.returncode:
+            raise SettingsError(init.stderr.strip().removeprefix("atoll: "))
+    run_folder = RunFolder(path)
+    command = _atoll_command("syncer", path, "--watch-stdin", "--json")
     syncer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     atexit.register(_stop_syncer, syncer)
+    # The syncer's first line of output says that it is ready, or why it couldn't start.
     assert syncer.stdout is not None
-    ready = json.loads(syncer.stdout.readline() or b"{}")
-    if ready.get("event") != "ready":
-        why = ready.get("error", {}).get("message", "see its output above")
+    first_event = json.loads(syncer.stdout.readline() or b"{}")
+    if first_event.get("event") != "ready":
+        why = first_event.get("error", {}).get("message", "see its output above")
         raise SettingsError(f"the syncer for the run in {path} didn't start: {why}")
-    return f"{run.place}/{path.resolve().name}" if run.is_shared else str(run.invite)
+    if run_folder.is_shared:  # learners find the invite in the bucket or shared folder
+        return f"{run_folder.place}/{path.resolve().name}"
+    return str(run_folder.invite)
 
 
 def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
@@ -60,5 +70,6 @@ def _stop_syncer(syncer: subprocess.Popen[bytes]) -> None:
         syncer.wait(EXIT_S)
 
 
-def _command(*arguments: object) -> list[str]:
+def _atoll_command(*arguments: object) -> list[str]:
+    """The command line that runs `atoll` with this process's Python."""
     return [sys.executable, "-m", "atoll", *map(str, arguments)]

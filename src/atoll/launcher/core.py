@@ -1,23 +1,30 @@
-"""LaunchCore: all decisions of `atoll up`. It has no clock, and calls no machine.
+"""`LaunchCore` makes the decisions of `atoll up`. It reads no clock, and contacts no machine.
 
-    what was seen -> handle -> actions
+    Observation -> LaunchCore.handle -> actions (Show, Fail, PartAction)
 
-The driver (`up.py`) asks the syncer, then the places that `places_to_ask` names, and hands both
-answers to the core. So the parts' states are never older than the status that comes with them.
+A *part* is the syncer or a site, and its *place* (`on` in the code) is the machine or cluster where
+it runs. The driver (`up.py`) polls the syncer, then the places that `places_to_ask` names, and
+passes both results to `handle`. Because of that order, a part's new state is never older than the
+status that comes with it. If a place doesn't answer, its parts keep their last known states.
 
-    stage       until                                          a part that fails
-    syncer      the syncer answers                             ends `up`
-    sites       each new site has taken a step, or is queued   ends `up`, unless it had trained
-    following   no site is left                                is shown, and the run goes on
-    over        `outcome` says how the run has ended
+The core goes through four stages:
 
-A place that doesn't answer keeps the states that were last seen there.
+    stage       lasts until                                    if a part fails
+    syncer      the syncer answers                             `up` fails
+    sites       each new site has taken a step, or is queued   `up` fails, unless it had trained
+    following   no site is running or queued any more          a site's failure is only shown
+    over        (`outcome` says how the run has ended)
+
+For example, `up` starts the syncer at 0 s, and it answers at 4 s. `up` starts sites a and b, which
+have both stepped at 40 s. At 300 s, b fails for good: the core shows b's error and tells the
+syncer, and a trains on. At 900 s the run ends and a exits. One poll later, the core shows a's last
+lines and sets `outcome`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -34,41 +41,45 @@ from atoll.launcher.health import REPEAT, STALE_S, UNKNOWN, with_restarts_noted,
 from atoll.launcher.node.part import Part, PartState
 
 POLL_S = 0.25
-CALM = 5
-"""Once all sites have joined, places are asked this many times less often."""
+"""The pause between two polls of the syncer."""
+CALM_FACTOR = 5
+"""While all sites have joined and none is missing, places are polled this many times less often."""
 ANSWER_S = 60.0
-"""How long a syncer that answers on its own machine may take to answer this one."""
+"""How long a syncer that is up on its own machine may take to answer the user's machine."""
 START_S = 3600.0
-"""How long a syncer may take to get its machine, run its setup and read the run."""
+"""How long a syncer may take to get its machine, run its setup and load the run."""
 CUT_OFF_S = 10.0
-"""How long a new site may say that it can't reach the syncer. New routes take a moment."""
+"""How long a new site may be unable to reach the syncer. New tunnels take a moment to open."""
 SILENT_S = 60.0
-"""How long a place may fail to answer before `up` no longer waits for its sites."""
+"""A place that hasn't answered for this long is *silent*: its sites may be gone."""
 SHOWN_EVENTS = ("lost", "healed", "restarted", HEALTHY, DEGRADED, STOPPED)
+"""The kinds of the syncer's events that are shown to the user."""
 LOOPS_ENDED = "the training loops have ended, and the sites are finishing"
 EXIT_CODES: Mapping[Outcome | None, int] = {"complete": 0, "suspended": 3, "incomplete": 4, None: 1}
-"""For `atoll up` alone. None: the run is over, but its last status can't be read."""
+"""The exit code of `atoll up` for each outcome. None: the run's last status can't be read."""
 NOT_THERE = PartState("stopped")
+"""The state of a part that its place doesn't know."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The answers of the syncer and of some places."""
+    """The result of one poll of the syncer and of some places."""
 
     now_s: float
     status: Status = field(default_factory=Status)
     why_silent: str = ""
-    """Why the syncer doesn't answer. The status is then the last that it has given."""
+    """Why the syncer didn't answer, in which case `status` is its last known one. Else empty."""
     states: Mapping[str, Mapping[str, PartState]] = field(default_factory=dict)
+    """For each place that answered, the state of each part there, by name."""
     errors: Mapping[str, str] = field(default_factory=dict)
-    """Each place that was asked is in one of these two."""
+    """The error of each place that was polled but didn't answer."""
     silent_s: float = 0.0
     """For how long the syncer hasn't answered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Show:
-    """Show a sentence about a part or the run, and lines below it."""
+    """Show the message "`name` `what`" to the user, with `lines` below it."""
 
     name: str
     what: str
@@ -77,7 +88,10 @@ class Show:
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """End the command with an error. Without `why`, the part's state and log say why."""
+    """End `atoll up` with an error about the part `name`, or about the run if `name` is empty.
+
+    If `why` is empty, the driver takes the reason from the part's state and log.
+    """
 
     name: str
     why: str = ""
@@ -85,7 +99,16 @@ class Fail:
 
 @dataclass(frozen=True, slots=True)
 class PartAction:
-    """Show something from a part's log, or tell its engine or the syncer about it."""
+    """Do something about the part `name`.
+
+    show_start     show the last line that the starting site has printed
+    show_crash     show the traceback of a crash, after which the part is restarted
+    show_failure   show why the site has failed for good
+    show_results   show the last lines of the finished site
+    stop           stop the site, which is no longer needed
+    finish         tell the syncer that the site's training loop has ended
+    give_up        tell the syncer that the site has failed for good
+    """
 
     verb: Literal[
         "show_start", "show_crash", "show_failure", "show_results", "stop", "finish", "give_up"
@@ -98,35 +121,46 @@ Action = Show | Fail | PartAction
 
 @dataclass(slots=True)
 class LaunchCore:
-    """`parts` is what is wanted, and `states` what has been seen of it."""
+    """The state and the decisions of one `atoll up`. Only its own methods change its fields."""
 
     parts: dict[str, Part] = field(default_factory=dict)
+    """The parts that should be running, by name. The syncer is the first."""
     continues: bool = False
-    """Whether to restart everything, even if the run has ended."""
+    """`--continue`: whether to restart all parts, even if the run has ended."""
     is_new: bool = True
+    """Whether this command creates the run."""
     repeat: str = REPEAT
+    """The phrase that tells the user how to run `atoll up` again."""
     stage: Literal["syncer", "sites", "following", "over"] = "syncer"
     states: dict[str, PartState] = field(default_factory=dict)
+    """The last known state of each part."""
     status: Status = field(default_factory=Status)
+    """The syncer's last known status, with its health corrected (`health.py`)."""
     started: list[str] = field(default_factory=list)
-    """The parts that this command has started."""
+    """The names of the parts that this command has started."""
     starting: dict[str, float] = field(default_factory=dict)
-    """The sites among them that are awaited, each with when it last could reach the syncer."""
+    """The started sites that are still awaited, each with the last time it wasn't "unreachable"."""
     outcome: Outcome | None = None
-    """Set in the last stage. A run that has lost all its sites counts as suspended too."""
+    """Set in the stage "over". An unfinished run that has lost all its sites counts as suspended.
+    """
     last_event_at: float = math.inf
-    """Earlier events of the run aren't shown."""
+    """The run's events up to this Unix time are old, or have been shown already."""
     _old_processes: dict[str, str] = field(default_factory=dict)
+    """Each site's process before this command started it, whose steps don't count as joining."""
     _changes: list[str] = field(default_factory=list)
-    _syncer_until_s: float = math.inf
-    _asked_s: dict[str, float] = field(default_factory=dict)
+    """What Atoll changes in the sites' training. Shown once the sites have started."""
+    _syncer_deadline_s: float = math.inf
+    _polled_s: dict[str, float] = field(default_factory=dict)
+    """When each place was last polled."""
     _failing_since_s: dict[str, float] = field(default_factory=dict)
-    _silent: set[str] = field(default_factory=set)
-    _shown: set[object] = field(default_factory=set)
-    _first_with: dict[problems.Problem, str] = field(default_factory=dict)
+    """For each place whose last poll failed, when it began to fail."""
+    _silent_places: set[str] = field(default_factory=set)
+    _emitted: set[object] = field(default_factory=set)
+    """The subjects for which `_emit_once` has emitted an action."""
+    _first_site_with: dict[problems.Problem, str] = field(default_factory=dict)
     """For each problem that has been shown, the site that it was shown for."""
     _idle_since_s: float = math.inf
-    """Since when no site has been left."""
+    """Since when there has been no site to wait for; infinite while there is one."""
 
     @property
     def has_ended(self) -> bool:
@@ -135,12 +169,12 @@ class LaunchCore:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the run has sent its sites home."""
+        """Whether the run is suspended: unfinished, but its sites were told to exit."""
         return self.status.get("phase") == SUSPENDED
 
     @property
     def was_stopped(self) -> bool:
-        """Whether the syncer has stopped this command's sites at the run's start."""
+        """Whether the syncer has stopped the run at its start, and a started part has failed."""
         has_failed = any(self.state_of(name).phase == "failed" for name in self.started)
         return has_failed and bool(self.status.get("stopped_why"))
 
@@ -156,14 +190,14 @@ class LaunchCore:
 
     @property
     def answering(self) -> dict[str, PartState]:
-        """The states of the parts whose places have answered when they were last asked."""
+        """The state of each part whose place answered its last poll."""
         names = (
             name for name, part in self.parts.items() if part.table.on not in self._failing_since_s
         )
         return {name: self.state_of(name) for name in names}
 
     def state_of(self, name: str) -> PartState:
-        """What was last seen of a part."""
+        """The last known state of a part."""
         return self.states.get(name, NOT_THERE)
 
     def explain_once(self, encoded_problem: str, name: str) -> str:
@@ -174,193 +208,271 @@ class LaunchCore:
         problem = problems.decode(encoded_problem)
         if problem is None:
             return ""
-        if problem in self._first_with:
-            return f"see the problem of {self._first_with[problem]} above"
-        self._first_with[problem] = name
+        if problem in self._first_site_with:
+            return f"see the problem of {self._first_site_with[problem]} above"
+        self._first_site_with[problem] = name
         return explain(problem, Audience("up", self.repeat))
 
+    # ------------------------------------------------------------ what the driver reports
+
+    def note_whether_new(self, is_new: bool) -> None:
+        """Record whether this command creates the run."""
+        self.is_new = is_new
+
+    def put_parts(self, parts: Iterable[Part]) -> None:
+        """Add parts to the run, or replace the parts that have the same names."""
+        self.parts.update({part.name: part for part in parts})
+
+    def drop_parts(self, names: Collection[str]) -> None:
+        """Leave the parts with these names out of the run."""
+        self.parts = {name: part for name, part in self.parts.items() if name not in names}
+
+    def note_states(self, states: Mapping[str, PartState]) -> None:
+        """Record the states in which parts were found before anything was started."""
+        self.states.update(states)
+
+    def note_status(self, status: Status) -> None:
+        """Record a status that the driver has polled between two calls of `handle`."""
+        self.status = status
+
+    def note_starting(self, part: Part) -> None:
+        """Record that a part is about to be started. Even a failed start may need undoing."""
+        self.started.append(part.name)
+
+    def note_started(self, part: Part) -> None:
+        """Record that a part has been started. It counts as running until its place is polled."""
+        self.states[part.name] = PartState("running", part.stamp)
+
+    def show_events_after(self, at: float) -> None:
+        """Show only the run's events after this Unix time."""
+        self.last_event_at = at
+
+    def skip_start(self) -> None:
+        """Go straight to the stage "following", because there is nothing to start."""
+        self.stage = "following"
+
+    # ------------------------------------------------------------ decisions
+
     def due(self) -> list[Part]:
-        """The parts to start. One that runs with the same stamp is left alone."""
+        """The parts that have to be started, or restarted with a changed configuration."""
         return [part for part in self.parts.values() if not self._is_current(part)]
 
     def _is_current(self, part: Part) -> bool:
+        """Whether a part can be left alone: it is unchanged, and either active or finished."""
         state = self.state_of(part.name)
-        if not self._is_same(part):
+        if not self._is_unchanged(part):
             return False
         if state.phase == "over" and not part.is_syncer:
-            # A new syncer may have a larger budget. And if the run is stuck, a site that has
-            # finished may have to make up for lost work.
-            is_going = any(site.is_active for site in self.sites.values()) and not self.is_suspended
-            return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_going)
+            # Restart a finished site if the syncer is restarted, which may make the run longer, or
+            # if the run is stuck, in which case the site may have to make up for lost work.
+            is_run_going = (
+                any(site.is_active for site in self.sites.values()) and not self.is_suspended
+            )
+            return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_run_going)
         return state.is_active or state.phase == "over"
 
     def unreported_finishes(self, due: Collection[Part]) -> list[PartAction]:
-        """The syncer has to hear of a finished loop before a restart makes its site forget it."""
+        """Actions that tell the syncer which of the `due` sites have finished their training loops.
+
+        Carry them out before restarting the sites, because a restart erases that information.
+        """
         return [
-            PartAction("finish", name) for name in self._same(due) if self._is_end_unheard(name)
+            PartAction("finish", name)
+            for name in self._unchanged(due)
+            if self._is_finish_unreported(name)
         ]
 
     def needed(self, due: Collection[Part]) -> list[Part]:
-        """Without the finished sites that the syncer has decided to leave alone (`loops.spare`)."""
-        spare = {*self._same(due)} & {*self.status.get("finished", ())}
+        """The `due` parts, without unchanged sites that the syncer lists as finished
+        (`loops.spare`).
+        """
+        spare = {*self._unchanged(due)} & {*self.status.get("finished", ())}
         return [part for part in due if part.name not in spare]
 
-    def _same(self, parts: Collection[Part]) -> list[str]:
-        return [part.name for part in parts if self._is_same(part)]
+    def _unchanged(self, parts: Collection[Part]) -> list[str]:
+        return [part.name for part in parts if self._is_unchanged(part)]
 
-    def _is_same(self, part: Part) -> bool:
-        """Whether a start would only repeat what the part has run."""
+    def _is_unchanged(self, part: Part) -> bool:
+        """Whether a part was last started with the same configuration (the same `stamp`).
+
+        With `--continue`, every part counts as changed.
+        """
         return not self.continues and self.state_of(part.name).stamp == part.stamp
 
     def await_sites(self, now_s: float) -> None:
-        """The sites have been started."""
+        """Enter the stage "sites". Call this right after starting the sites."""
         self.stage = "sites"
         self.starting = {name: now_s for name in self.started if name != SYNCER}
         known = self.status.get("learners", {})
         self._old_processes = {name: site["process"] for name, site in known.items()}
 
     def places_to_ask(self, now_s: float, pauses_s: Mapping[str, float]) -> list[str]:
-        """`pauses_s` has the least time between two questions to each place."""
+        """The places to poll now. `pauses_s` has each place's minimum time between two polls."""
         if self.stage == "syncer":
             on = self.parts[SYNCER].table.on
             pauses_s = {on: pauses_s[on]}
-        is_well = not self.status.get("missing") and not self._is_unknown
-        calm = CALM if self.stage == "following" and is_well and not self.has_ended else 1
+        is_healthy = not self.status.get("missing") and not self._is_health_unknown
+        slowdown = (
+            CALM_FACTOR if self.stage == "following" and is_healthy and not self.has_ended else 1
+        )
+        if self._idle_since_s < math.inf:  # the run is about to end, which needs fresh states
+            return list(pauses_s)
         return [
             on
             for on, pause_s in pauses_s.items()
-            if self._idle_since_s < math.inf
-            or now_s >= self._asked_s.get(on, -math.inf) + calm * pause_s
+            if now_s >= self._polled_s.get(on, -math.inf) + slowdown * pause_s
         ]
 
-    def handle(self, seen: Observation) -> list[Action]:
-        """Take in what was seen, and return what to do."""
+    def handle(self, observation: Observation) -> list[Action]:
+        """Update the state from one poll, and return the actions to carry out, in order."""
         before = dict(self.states)
-        actions = [*self._take_states(seen)]
-        # A syncer that is starting may have left the status of an earlier end.
-        if self.stage != "syncer" or not seen.why_silent or self.has_ended:
-            actions += self._take_status(seen.status)
-            if seen.silent_s > STALE_S and not self.has_ended:
+        actions = [*self._handle_states(observation)]
+        # Until a starting syncer answers, the status may be left over from before its restart.
+        if self.stage != "syncer" or not observation.why_silent or self.has_ended:
+            actions += self._handle_status(observation.status)
+            if observation.silent_s > STALE_S and not self.has_ended:
                 on = self.parts[SYNCER].table.on
                 self.status = with_unknown_health(self.status, self.answering, on, self.repeat)
-        answered = [name for name, part in self.parts.items() if part.table.on in seen.states]
+        answered = [
+            name for name, part in self.parts.items() if part.table.on in observation.states
+        ]
         if self.stage == "syncer":
-            return [*actions, *self._await_syncer(seen, SYNCER in answered)]
+            return [*actions, *self._await_syncer(observation, SYNCER in answered)]
         if self.was_stopped:
             why = self.explain_once(self.status.get("stopped_problem", ""), "the run")
             return [Fail("", f"the run is stopped: {why or self.status['stopped_why']}")]
         if self.stage == "sites":
-            return [*actions, *self._await_sites(seen.now_s, answered)]
-        return [*actions, *self._follow(seen, before, answered)]
+            return [*actions, *self._await_sites(observation.now_s, answered)]
+        return [*actions, *self._follow(observation, before, answered)]
 
-    # ------------------------------------------------------------ what was seen
+    # ------------------------------------------------------------ observations
 
-    def _take_status(self, status: Status) -> Iterator[Action]:
-        """The syncer can't know that we are starting a site again, or that a command outlives its
-        loop. It would report an outage.
+    def _handle_status(self, status: Status) -> Iterator[Action]:
+        """Store the syncer's status, and show its new warnings and events.
+
+        The syncer would report an outage while we restart a site, or while a command keeps running
+        after its training loop. In both cases the health is corrected.
         """
         status = with_restarts_noted(status, self.answering, self.repeat)
         missing = set(status.get("missing", ()))
-        is_our_doing = bool(missing) and missing.issubset(self.starting)
+        are_missing_starting = bool(missing) and missing.issubset(self.starting)
         have_loops_ended = {*self.sites} <= {*status.get("finished", ())}
-        if is_our_doing:
+        if are_missing_starting:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
         elif have_loops_ended and status["phase"] == TRAINING:
             status["health"] |= {"state": ENDING, "why": LOOPS_ENDED}
         self.status = status or self.status
         if why := status.get("merging_why"):
             kind = "a new model" if status["merges_as_new"] else "a fine-tune"
-            yield from self._once(why, Show("run", f"is merged as {kind}: {why}"))
-        yield from self._warn(SYNCER, status.get("warnings", ()))
-        yield from self._warn("run", status.get("site_warnings", ()))
+            yield from self._emit_once(why, Show("run", f"is merged as {kind}: {why}"))
+        yield from self._show_warnings(SYNCER, status.get("warnings", ()))
+        yield from self._show_warnings("run", status.get("site_warnings", ()))
+        yield from self._show_events(
+            status, is_outage_expected=are_missing_starting or have_loops_ended
+        )
+
+    def _show_events(self, status: Status, is_outage_expected: bool) -> Iterator[Action]:
+        """Show the run's new events, except those that starting or finishing sites cause."""
         for at, kind, who, what in status.get("events", ()):
-            is_expected = who in self.starting if who else is_our_doing or have_loops_ended
-            # If the syncer has stopped the sites, their failure says why.
+            is_expected = who in self.starting if who else is_outage_expected
+            # If the syncer has stopped the sites, the error that ends `up` already says why.
             is_expected |= kind == STOPPED and bool(status.get("stopped_why"))
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
                 name = "" if kind == "restarted" else who or "run"  # that text names the syncer
-                if missing and kind == status["health"]["state"]:  # it may be mending itself
+                if status.get("missing") and kind == status["health"]["state"]:
+                    # The corrected health knows whether the missing sites are being restarted.
                     yield Show(name, f"{kind}: {status['health']['why']}")
                 else:
                     yield Show(name, what)
             self.last_event_at = max(self.last_event_at, at)
 
-    def _take_states(self, seen: Observation) -> Iterator[Action]:
-        self._asked_s |= dict.fromkeys([*seen.states, *seen.errors], seen.now_s)
-        for on, error in seen.errors.items():  # this machine may be offline for a while
-            since_s = self._failing_since_s.setdefault(on, seen.now_s)
-            if on not in self._silent and seen.now_s > since_s + SILENT_S:
-                self._silent.add(on)
+    def _handle_states(self, observation: Observation) -> Iterator[Action]:
+        """Store the parts' states, and show silent places, newly queued parts and new warnings."""
+        self._polled_s |= dict.fromkeys(
+            [*observation.states, *observation.errors], observation.now_s
+        )
+        for on, error in observation.errors.items():  # this machine may be offline for a while
+            since_s = self._failing_since_s.setdefault(on, observation.now_s)
+            if on not in self._silent_places and observation.now_s > since_s + SILENT_S:
+                self._silent_places.add(on)
                 yield Show(on, f"doesn't answer, so its sites may be gone: {error}")
         for name, part in self.parts.items():
             on = part.table.on
-            if on not in seen.states:
+            if on not in observation.states:
                 continue
             self._failing_since_s.pop(on, None)
-            self._silent.discard(on)
-            state = seen.states[on].get(name, NOT_THERE)
+            self._silent_places.discard(on)
+            state = observation.states[on].get(name, NOT_THERE)
             if state.phase == "waiting" and self.state_of(name).phase != "waiting":
                 yield Show(name, f"is waiting {state.why}")
             self.states[name] = state
-            if state.stamp in ("", part.stamp):  # otherwise it is about to be replaced
-                yield from self._warn(name, state.node.warnings)
+            if state.stamp in ("", part.stamp):  # an outdated part's warnings no longer matter
+                yield from self._show_warnings(name, state.node.warnings)
 
-    def _warn(self, name: str, warnings: Collection[str]) -> Iterator[Action]:
+    def _show_warnings(self, name: str, warnings: Collection[str]) -> Iterator[Action]:
         for warning in warnings:
             text = warning.removeprefix(f"{name}: ")
-            yield from self._once(text, Show(name, f"warns: {text}"))
+            yield from self._emit_once(text, Show(name, f"warns: {text}"))
 
-    def _latest_crash(self, name: str) -> Iterator[Action]:
+    def _show_new_crash(self, name: str) -> Iterator[Action]:
         if num_crashes := self.state_of(name).node.num_crashes:
-            yield from self._once(("crash", name, num_crashes), PartAction("show_crash", name))
+            yield from self._emit_once(("crash", name, num_crashes), PartAction("show_crash", name))
 
-    def _once(self, subject: object, action: Action) -> Iterator[Action]:
-        if subject not in self._shown:
-            self._shown.add(subject)
+    def _emit_once(self, subject: object, action: Action) -> Iterator[Action]:
+        """Yield `action`, unless an action has been yielded for `subject` before."""
+        if subject not in self._emitted:
+            self._emitted.add(subject)
             yield action
 
-    def _has_site_left(self) -> bool:
+    def _has_remaining_site(self) -> bool:
+        """Whether any site is running, is queued, or has finished successfully."""
         return any(state.is_active or state.phase == "over" for state in self.sites.values())
 
     @property
-    def _is_unknown(self) -> bool:
+    def _is_health_unknown(self) -> bool:
         return self.status.get("health", {}).get("state") == UNKNOWN
 
-    def _is_silent(self, name: str) -> bool:
-        return self.parts[name].table.on in self._silent
+    def _is_on_silent_place(self, name: str) -> bool:
+        return self.parts[name].table.on in self._silent_places
 
     # ------------------------------------------------------------ the stages
 
-    def _await_syncer(self, seen: Observation, has_place_answered: bool) -> Iterator[Action]:
+    def _await_syncer(self, observation: Observation, has_place_answered: bool) -> Iterator[Action]:
+        """The stage "syncer": move on once the syncer answers, or fail if it can't start."""
         state = self.state_of(SYNCER)
         is_ready = state.node.stage == "running" or SYNCER not in self.started
         limit_s = ANSWER_S if is_ready and state.phase == "running" else START_S
-        self._syncer_until_s = min(self._syncer_until_s, seen.now_s + limit_s)
-        if not seen.why_silent or state.phase == "over":
+        self._syncer_deadline_s = min(self._syncer_deadline_s, observation.now_s + limit_s)
+        if not observation.why_silent or state.phase == "over":
             self.stage = "following"
         elif not state.is_active or (self.is_new and state.node.num_crashes):
             yield Fail(SYNCER)
-        elif has_place_answered and seen.now_s > self._syncer_until_s:
-            why = f"it doesn't answer this machine ({seen.why_silent}): see its log above"
+        elif has_place_answered and observation.now_s > self._syncer_deadline_s:
+            why = f"it doesn't answer this machine ({observation.why_silent}): see its log above"
             yield Fail(SYNCER, f"{why}. If it is running, {USE_BUCKET}")
         else:
-            yield from self._latest_crash(SYNCER)
+            yield from self._show_new_crash(SYNCER)
 
     def _await_sites(self, now_s: float, answered: Collection[str]) -> Iterator[Action]:
-        if self.starting:  # after a short run, the status no longer has them
+        """The stage "sites": move on once no started site has to be awaited any more.
+
+        `answered` has the parts whose states are from this poll.
+        """
+        if self.starting:  # remember the changes: after a short run, the status no longer has them
             self._changes = self.status.get("changes") or self._changes
         if not self.state_of(SYNCER).is_active and not self.has_ended:
             yield Fail(SYNCER)
         for name in list(self.starting):
             state, site = self.states[name], self.status.get("learners", {}).get(name)
-            has_stepped = site and site["process"] != self._old_processes.get(name) and site["step"]
+            has_new_process = site and site["process"] != self._old_processes.get(name)
+            has_stepped = site and has_new_process and site["step"]
             if has_stepped and self.has_remote_parts:
                 yield Show(name, "has joined")
-            if has_stepped or state.phase in ("waiting", "over") or self._is_silent(name):
+            if has_stepped or state.phase in ("waiting", "over") or self._is_on_silent_place(name):
                 del self.starting[name]
-            elif state.is_cut_off and self._has_site_left():  # the others can go on
+            elif state.is_cut_off and self._has_remaining_site():  # it had trained
                 del self.starting[name]
-                yield from self._tend_site(name, was_active=True, is_fresh=True)
+                yield from self._handle_site(name, was_active=True, is_fresh=True)
             elif state.node.is_sent_home:
                 del self.starting[name]
             elif name in answered:
@@ -371,6 +483,7 @@ class LaunchCore:
                 yield Show("run", f"has begun. This is {HEADING}:", "\n".join(self._changes))
 
     def _await_site(self, name: str, now_s: float) -> Iterator[Action]:
+        """Fail if a site that hasn't stepped yet can't start. Otherwise show what it prints."""
         state = self.states[name]
         if state.node.stage != "unreachable":
             self.starting[name] = now_s
@@ -378,84 +491,109 @@ class LaunchCore:
         if now_s > self.starting[name] + CUT_OFF_S or cannot_start or not state.is_active:
             yield Fail(name)
         else:
-            yield from self._latest_crash(name)
+            yield from self._show_new_crash(name)
             yield PartAction("show_start", name)
 
     def _follow(
-        self, seen: Observation, before: Mapping[str, PartState], answered: Collection[str]
+        self, observation: Observation, before: Mapping[str, PartState], answered: Collection[str]
     ) -> Iterator[Action]:
+        """The stage "following": report what happens to the parts, and end when no site remains.
+
+        `before` has the parts' states before this poll, and `answered` the parts with new states.
+        """
         syncer, is_at_rest = self.state_of(SYNCER), self.has_ended or self.is_suspended
         if syncer.phase == "failed" and not self.is_suspended:
             yield Fail(SYNCER)
-        yield from self._latest_crash(SYNCER)
+        yield from self._show_new_crash(SYNCER)
         if before.get(SYNCER, NOT_THERE).is_active and not (syncer.is_active or is_at_rest):
             yield Show(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
         for name in self.sites:
             was_active = before.get(name, NOT_THERE).is_active
-            yield from self._tend_site(name, was_active, is_fresh=name in answered)
-        in_sight = [state for name, state in self.sites.items() if not self._is_silent(name)]
-        have_all_stopped = bool(in_sight) and not any(state.is_active for state in in_sight)
-        if have_all_stopped and self._is_silent(SYNCER) and self._is_unknown:
+            yield from self._handle_site(name, was_active, is_fresh=name in answered)
+        reachable = [
+            state for name, state in self.sites.items() if not self._is_on_silent_place(name)
+        ]
+        have_all_stopped = bool(reachable) and not any(state.is_active for state in reachable)
+        if have_all_stopped and self._is_on_silent_place(SYNCER) and self._is_health_unknown:
             why = self.status["health"]["why"]
             yield Fail("", f"no site that answers is running any more, and there is {why}")
-        # A machine that is away may come back, but after the run's end that no longer matters. A
-        # queued site costs nothing, and keeps its place until a suspended run is continued.
-        is_idle = not any(
-            state.is_active
-            and not (is_at_rest and self._is_silent(name))
-            and not (self.is_suspended and state.phase == "waiting")
-            for name, state in self.sites.items()
-        )
-        # Only the next status is newer than the last site's end.
-        if is_idle and self._idle_since_s < math.inf and not self._may_end_soon(seen):
+        is_idle = not any(self._is_worth_waiting_for(name) for name in self.sites)
+        # End at the second idle poll at the earliest: only its status is newer than the last exit.
+        was_idle = self._idle_since_s < math.inf
+        if is_idle and was_idle and not self._may_end_soon(observation):
             yield from self._end()
-        self._idle_since_s = min(self._idle_since_s, seen.now_s) if is_idle else math.inf
+        self._idle_since_s = min(self._idle_since_s, observation.now_s) if is_idle else math.inf
 
-    def _tend_site(self, name: str, was_active: bool, is_fresh: bool) -> Iterator[Action]:
-        """Show what has happened to a site, and stop it if it is no longer needed."""
+    def _is_worth_waiting_for(self, name: str) -> bool:
+        """Whether `up` should keep following the run because of this site."""
+        state = self.state_of(name)
+        if (self.has_ended or self.is_suspended) and self._is_on_silent_place(name):
+            return False  # its machine may come back, but that no longer matters
+        if self.is_suspended and state.phase == "waiting":
+            return False  # a queued site costs nothing, and stays queued until the run continues
+        return state.is_active
+
+    def _handle_site(self, name: str, was_active: bool, is_fresh: bool) -> Iterator[Action]:
+        """Report what has happened to a site, and stop it if it is no longer needed.
+
+        `is_fresh` says whether its state is from this poll.
+        """
         state = self.state_of(name)
         is_sent_home = state.node.is_sent_home and self.status.get("phase") != TRAINING
         if was_active and state.phase == "failed" and not is_sent_home:
             yield PartAction("show_failure", name)
-        if self._is_end_unheard(name):
-            yield from self._once((name, self.status["epoch"]), PartAction("finish", name))
+        # Report again whenever the syncer has restarted, which changes the status's "epoch".
+        if self._is_finish_unreported(name):
+            yield from self._emit_once((name, self.status["epoch"]), PartAction("finish", name))
         has_given_up = state.phase == "failed" and state.node.finished_steps is None
-        if has_given_up and self._lacks("given_up", name) and self._lacks("finished", name):
-            yield from self._once((name, self.status["epoch"]), PartAction("give_up", name))
+        if (
+            has_given_up
+            and self._status_lacks("given_up", name)
+            and self._status_lacks("finished", name)
+        ):
+            yield from self._emit_once((name, self.status["epoch"]), PartAction("give_up", name))
         if state.is_active:
-            yield from self._latest_crash(name)
-        # A node that is setting up may just be unable to report, as on SkyPilot. One whose state is
-        # older than the run's end may be saving its results by now.
-        is_late = state.phase == "waiting" or state.node.stage in ("starting", "restarting")
-        if self.has_ended and is_late and state.is_active and is_fresh:
+            yield from self._show_new_crash(name)
+        # After the run's end, stop a site that hasn't begun to train. "setting_up" doesn't count:
+        # on SkyPilot, a site can't report any other stage. And the state must be fresh, because
+        # the site may be saving its results by now.
+        is_not_training_yet = state.phase == "waiting" or state.node.stage in (
+            "starting",
+            "restarting",
+        )
+        if self.has_ended and is_not_training_yet and state.is_active and is_fresh:
             self.states[name] = NOT_THERE
             yield PartAction("stop", name)
 
-    def _is_end_unheard(self, name: str) -> bool:
-        """The syncer may have been away when the site tried to say that its loop has ended."""
+    def _is_finish_unreported(self, name: str) -> bool:
+        """Whether a site has exited after its loop ended, but the syncer doesn't know that.
+
+        The syncer may have been down when the site tried to report it.
+        """
         state = self.state_of(name)
         has_finished = not state.is_active and state.node.finished_steps is not None
-        return has_finished and self._lacks("finished", name)
+        return has_finished and self._status_lacks("finished", name)
 
-    def _lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
-        is_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
-        return is_going and name not in self.status.get(key, (name,))
+    def _status_lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
+        """Whether the run is still going, and the status has a list `key` without this site."""
+        is_run_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
+        return is_run_going and name not in self.status.get(key, (name,))
 
-    def _may_end_soon(self, seen: Observation) -> bool:
-        """No site is left, but the syncer may be about to say how the run has ended."""
+    def _may_end_soon(self, observation: Observation) -> bool:
+        """Whether to wait although no site remains, because the syncer may yet end the run."""
         if self.has_ended or self.is_suspended or not self.state_of(SYNCER).is_active:
             return False
         phases = {state.phase for state in self.sites.values()}
-        have_all_said = phases <= {"over", "failed"}
-        idle_s = seen.now_s - self._idle_since_s
-        if seen.why_silent and "over" in phases and idle_s < START_S:  # it may be restarting
+        have_all_exited = phases <= {"over", "failed"}
+        idle_s = observation.now_s - self._idle_since_s
+        if observation.why_silent and "over" in phases and idle_s < START_S:  # it may be restarting
             return True
-        if have_all_said and (idle_s < ANSWER_S or self.status.get("live")):
+        if have_all_exited and (idle_s < ANSWER_S or self.status.get("live")):
             return True
         return self.status.get("phase") == FINISHING
 
     def _end(self) -> Iterator[Action]:
-        """No site is left. If the run hasn't ended, it can be continued."""
+        """Enter the stage "over", set `outcome`, and show the results of one site."""
         run, sites = self.parts[SYNCER].run, self.sites
         self.stage = "over"
         self.outcome = outcome_in(self.status) if self.has_ended else "suspended"
@@ -473,8 +611,11 @@ class LaunchCore:
             yield Fail("", f"the run is over, but the command hasn't succeeded at any site: {fix}")
         self.states[SYNCER] = PartState("over")  # it is about to exit, if it hasn't yet
         if finished:  # all sites end with the same model, so one site's results are enough
-            yield PartAction("show_results", max(finished, key=self._shows_results))
+            yield PartAction("show_results", max(finished, key=self._results_rank))
 
-    def _shows_results(self, name: str) -> tuple[bool, bool]:
-        """A late loop is stopped before its script's last lines."""
+    def _results_rank(self, name: str) -> tuple[bool, bool]:
+        """A sort key for whose output to show: prefer a site that trained to the end of its loop.
+
+        A loop that was still running at the run's end is stopped before its script prints results.
+        """
         return self.sites[name].node.has_stepped, name in self.status.get("finished", ())

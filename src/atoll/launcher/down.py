@@ -1,11 +1,14 @@
-"""`atoll down`: ends a run in order, fetches what it has made, and removes what Atoll has made.
+"""`atoll down`: ends a run gracefully, fetches its results, and removes what Atoll has created.
 
-    end       the last work is merged, and the trainers save
-    stop      every part that can be reached, whatever else fails: it costs money
-    fetch     the model (`model_search.py`), the page, logs and the sites' files (`outputs.py`)
-    delete    only once all of that is verified on this machine
+`Teardown.end` takes four steps for the run's *parts* (the syncer and the sites):
 
-Each step is safe to repeat.
+    end       the syncer merges the last work, and the trainers get time to save
+    stop      every reachable part is stopped, even if another step fails, because it costs money
+    fetch     the model (`model_search.py`), the dashboard, logs and the sites' files (`outputs.py`)
+    delete    the run's files, but only if the fetched copies are verified on this machine
+
+Each step is safe to repeat. Most errors aren't raised, but collected in `Teardown.problems`, or in
+`FoundRun.left` for a *place* (machine or cluster) that doesn't answer. `cli/down.py` prints them.
 """
 
 from __future__ import annotations
@@ -49,14 +52,14 @@ from atoll.launcher.earlier_model import (
     RECEIPT,
     earlier_export,
     fetched_from,
-    leave_note,
     read_note,
+    write_note,
 )
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.experiment import saved_experiment
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.health import best_checkpoint
-from atoll.launcher.log_excerpts import SEARCHED_LINES, last_command_lines
+from atoll.launcher.log_excerpts import NUM_SEARCHED_LINES, last_command_lines
 from atoll.launcher.node.part import PartState
 from atoll.launcher.outputs import (
     LOG_LINES,
@@ -64,10 +67,10 @@ from atoll.launcher.outputs import (
     OutputFolder,
     nodes_of,
     numbered_paths,
-    path_at_home,
+    output_path_of,
     remove_part,
 )
-from atoll.launcher.parts import about, in_parallel
+from atoll.launcher.parts import in_parallel, naming_errors
 from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.relay import end_relay, start_relay
 
@@ -75,13 +78,18 @@ if TYPE_CHECKING:  # it imports torch
     from atoll.launcher.model.parameters import Parameters
 
 END_S = 600.0
-"""How long a run may take to begin to end. After that, the sites are stopped anyway."""
+"""How long to wait for a run's end without a sign of progress. Then the sites are stopped anyway.
+"""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
+"""The errors that are collected in `Teardown.problems` instead of being raised."""
 NO_SYNCER = Poll({}, "it isn't running")
 
 
 def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
-    """End a run whose parts no engine can stop. Raises UnreachableError unless it ends."""
+    """End a run through its syncer alone, without access to its machines. Returns the last poll.
+
+    Raises UnreachableError if the run doesn't end.
+    """
     if watcher.poll().status.get("phase") != ENDED:
         ask_to_stop(watcher.invite)
         say("ending the run")
@@ -92,30 +100,37 @@ def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
     return poll
 
 
-def _await_end(watcher: Watcher, is_pointless: Callable[[Poll], bool]) -> Poll:
-    """Ask the syncer to end the run, and wait until it has.
+def _await_end(watcher: Watcher, is_pointless_to_wait: Callable[[Poll], bool]) -> Poll:
+    """Ask the syncer to end the run, and wait until it has or we give up. Returns the last poll.
 
-    The sites may be in the middle of a slow step, or an evaluation. The syncer knows how long to
-    wait for them (`core/method/ending.py`), so only its own trouble makes us give up.
+    The sites may be in the middle of a slow step or an evaluation. The syncer knows how long to
+    wait for them (`core/method/ending.py`), so we only give up if the syncer itself is in trouble.
     """
     until_s = time.monotonic() + END_S
     while True:
         poll = watcher.poll()
-        if poll.status.get("phase") == ENDED or is_pointless(poll) or poll.silent_s > ANSWER_S:
+        if (
+            poll.status.get("phase") == ENDED
+            or is_pointless_to_wait(poll)
+            or poll.silent_s > ANSWER_S
+        ):
             break
         if poll.answers and poll.status["phase"] != FINISHING:
             with suppress(UnreachableError):
                 ask_to_stop(watcher.invite)
         if poll.status.get("phase") == FINISHING and not poll.status.get("trouble"):
-            until_s = time.monotonic() + END_S
+            until_s = time.monotonic() + END_S  # the syncer is making progress
         if time.monotonic() > until_s:
             break
         time.sleep(2 * POLL_S)
     return poll
 
 
-def _refuse_given_up(run_id: str) -> None:
-    """The syncer's old machine may come back after the run is down."""
+def _refuse_replaced_syncer(run_id: str) -> None:
+    """Raise SettingsError if the run with this ID was rescued, and its final model fetched.
+
+    The old syncer's machine may come back after that (`rescue.py`), with an outdated model.
+    """
     model = fetched_from([run_id])
     if model and read_note(model).run_ids[-1] != run_id:
         raise SettingsError(
@@ -136,32 +151,38 @@ class ExportOptions:
 
 @dataclass
 class Teardown:
-    """One `atoll down`. Call `end` and then read the results, or only call `stop`."""
+    """One `atoll down` command. Call `end` and then read the results from the fields, or call
+    `stop`.
+    """
 
     run: FoundRun
     say: Callable[[str], None] = print
+    """Shows a progress message to the user."""
     model: Path | None = None
+    """The folder with the fetched model, if there is one."""
     output: Path | None = None
+    """The folder with the fetched logs and files, if there is one."""
     problems: list[str] = field(default_factory=list)
-    """Why nothing was deleted."""
+    """The errors while ending or fetching. If there are any, the run isn't deleted."""
     kept: list[str] = field(default_factory=list)
-    """Where the user's files are that were neither fetched nor deleted."""
+    """Sentences that say where files remain that were neither fetched nor deleted."""
     cut_off: list[str] = field(default_factory=list)
     """The sites whose commands have trained, but didn't finish. Their last files may be partial."""
     left_off: list[str] = field(default_factory=list)
-    """The places that the run has used before the user left them off."""
+    """The places that the run once used, and that the user has since dropped from it."""
     status: Status = field(default_factory=Status)
-    """The run's last one, if its log could be read."""
+    """The run's last status, if the syncer's state could be read."""
     training_in_model: str = ""
-    """How much of the training the fetched model has."""
+    """How much of the sites' training has reached the fetched model, in words."""
     best: str = ""
     """Where the trainer's best checkpoint is, if it keeps one."""
 
     def __post_init__(self) -> None:
         self._stopped: set[tuple[str, str]] = set()
+        """The name and the place of each part that has been stopped."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The folders of each part, by its name and place."""
-        self._printed: dict[str, SiteOutput] = {}
+        self._site_lines: dict[str, SiteOutput] = {}
         self._past = Past()
 
     @property
@@ -172,7 +193,7 @@ class Teardown:
         return self.model is not None and any(self.model.glob(f"{PARTIAL}*"))
 
     def check_out(self, out: Path) -> None:
-        """Raise SettingsError if the model couldn't be saved there."""
+        """Raise SettingsError if the model can't be saved in the folder `out`."""
         run = self.run
         has_model = run.syncer is not None or run.store or run.is_by_hand
         if has_model and not (out / NOTE).exists():  # an earlier `down` may have saved it there
@@ -181,16 +202,16 @@ class Teardown:
             raise SettingsError(f"{run.folder.root} will be deleted: use another --out")
 
     def end(self, options: ExportOptions, discards: bool) -> None:
-        """End, stop, fetch and delete. With `discards`, nothing is fetched."""
+        """End the run, stop its parts, fetch and delete. With `discards`, nothing is fetched."""
         run, invite = self.run, self.run.invite()
         if run.is_by_hand:
             run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
         if invite is not None and not (discards or run.folder.invite.exists()):
-            _refuse_given_up(invite.run_id)
+            _refuse_replaced_syncer(invite.run_id)
         output = self._output_folder()
         try:
             if invite is not None and invite.pass_.allows(Role.OPERATOR):
-                with self._noting_problems():
+                with self._collecting_problems():
                     if run.is_by_hand:
                         self._end_by_hand(invite)
                     elif not discards:
@@ -209,7 +230,9 @@ class Teardown:
                 output.close()
 
     def rescue(self, out: Path) -> None:
-        """Stop the run, and only fetch its exact weights. Raises EngineError."""
+        """Stop the run, and fetch only its float32 weights into `out` (`rescue.py`). Raises
+        EngineError.
+        """
         self._stop_all()
         self._fetch_model(self._output_folder(), ExportOptions(out, partial=True, fp32=True))
 
@@ -219,21 +242,24 @@ class Teardown:
         return OutputFolder(self.run.name, run_ids[0], self.say)
 
     def _clear_left_off(self, output: OutputFolder | None) -> None:
-        """Machines that the user has given up may have come back."""
+        """Remove parts from places that the user has dropped from the run, if they answer again.
+
+        Their files are first fetched into `output`, unless that is None.
+        """
         survey = PlaceSurvey(self.run.places, self.run.folder)
         survey.ask([*(part.on for part in survey.unremoved())])
         survey.found |= self.run.found
         self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
             if part.on not in survey.silent:
-                with self.run.noting(part.on):
+                with self.run.recording_errors(part.on):
                     self.kept += survey.remove(part, output)
         for on in survey.silent:
             command = f"atoll down {self.run.name} --site {quote(on)} --discard"
             self.kept.append(f"{on} still doesn't answer. If it comes back, clear it: {command}")
 
     def stop(self) -> Poll:
-        """Only end the run and stop its parts. Returns the syncer's last status."""
+        """End the run and stop its parts, but fetch and delete nothing. Returns the last poll."""
         invite = self.run.invite()
         try:
             if invite is None:
@@ -246,7 +272,7 @@ class Teardown:
             self._stop_all()
 
     @contextmanager
-    def _noting_problems(self) -> Iterator[None]:
+    def _collecting_problems(self) -> Iterator[None]:
         try:
             yield
         except FETCH_ERRORS as error:
@@ -255,12 +281,14 @@ class Teardown:
     # ------------------------------------------------------------ end
 
     def _end_in_order(self, invite: Invite) -> Poll:
-        """Have the syncer merge the sites' remaining work. Returns its last status, if it runs."""
+        """Have the syncer merge the remaining work, and let the trainers save. Returns the last
+        poll.
+        """
         run, poll = self.run, NO_SYNCER
         syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
         if syncer is not None and syncer.phase == "running":
             self.say("ending the run")
-            start_relay(run.folder)  # this machine may have been off
+            start_relay(run.folder)  # the relay is gone if this machine has been rebooted
             with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
                 poll = _await_end(watcher, self._is_pointless_to_wait)
         with suppress(EngineError):
@@ -269,6 +297,7 @@ class Teardown:
         return poll
 
     def _is_pointless_to_wait(self, poll: Poll) -> bool:
+        """Whether the run has no model yet, or its syncer has exited."""
         has_no_model = poll.status.get("phase") in ("starting", INITIAL)
         return has_no_model or (poll.silent_s > 5 and not self._syncer_now().is_active)
 
@@ -276,31 +305,33 @@ class Teardown:
         return self.run.state_now(SYNCER, self.run.syncer_on)
 
     def _await_trainers(self) -> None:
-        """Let the trainers evaluate and save the final model, for as long as they get on with it.
+        """Wait while the trainers evaluate and save the final model.
 
-        Some engines can't tell that. But the syncer stays until the sites that had joined are done.
+        A site is awaited for as long as it keeps writing. Some engines can't report that, so all
+        running sites are also awaited while the syncer is up, for at most `END_S`. The syncer stays
+        up until the sites that had joined are done.
         """
         run, until_s = self.run, time.monotonic() + END_S
         sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
-        has_said = False
+        has_announced = False
         while True:
             expects_sites = time.monotonic() < until_s and self._syncer_now().is_active
             awaited = []
             for name, on in sites.items():
-                with suppress(EngineError):  # that is no reason to cut the others off
+                with suppress(EngineError):  # keep waiting for the other sites
                     state = run.state_now(name, on)
                     is_saving = state.node.stage == "running" and state.node.is_writing
                     if state.phase == "running" and (is_saving or expects_sites):
                         awaited.append(name)
             if not awaited:
                 return
-            if not has_said:
+            if not has_announced:
                 self.say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
-            has_said = True
+            has_announced = True
             time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
 
     def _end_by_hand(self, invite: Invite) -> None:
-        """No engine can stop this run's syncer, but it exits by itself when the run has ended."""
+        """End a run that was started manually, and wait until its syncer has exited by itself."""
         if not has_syncer(invite):
             return
         if not has_begun(self.run.folder.blobs()):
@@ -322,9 +353,11 @@ class Teardown:
         self._stop(is_syncer=True)
 
     def _stop(self, is_syncer: bool) -> None:
+        """Stop the syncer or all sites, unless they have been stopped already."""
+
         def stop(part: tuple[str, str]) -> None:
             name, on = part
-            with self.run.noting(on):
+            with self.run.recording_errors(on):
                 self.run.places[on].stop(name)
                 self._stopped.add(part)
 
@@ -338,45 +371,47 @@ class Teardown:
     # ------------------------------------------------------------ fetch
 
     def _fetch(self, output: OutputFolder, options: ExportOptions) -> None:
-        """The model and the files don't depend on each other: get whichever can be had."""
-        with self._noting_problems():
-            self._save_passing_logs(output)
+        """Fetch the logs, the model and the files. If one of these fails, the others are still
+        tried.
+        """
+        with self._collecting_problems():
+            self._save_transient_logs(output)
             self._save_run_file(output)
-            self._printed = self._site_outputs()
+            self._site_lines = self._site_outputs()
         self._stop_all()
-        with self._noting_problems():
+        with self._collecting_problems():
             self._fetch_model(output, options)
         self._stop(is_syncer=True)
-        with self._noting_problems():
+        with self._collecting_problems():
             self._fetch_files(output)
         if self._past.status:
-            with self._noting_problems():
-                output.save("page.html", saved(self._past, self._printed, self.best))
+            with self._collecting_problems():
+                output.save("page.html", saved(self._past, self._site_lines, self.best))
         self.output = output.root if output.root.exists() else None
 
-    def _save_passing_logs(self, output: OutputFolder) -> None:
-        """Save the logs that aren't files on another machine. Some end when their job stops."""
+    def _save_transient_logs(self, output: OutputFolder) -> None:
+        """Save the logs that can't be downloaded as files. Some vanish when their part stops."""
         for name, (on, _) in self.run.parts().items():
             engine = self.run.places[on]
             if not engine.files(name):
-                with self.run.noting(on):
+                with self.run.recording_errors(on):
                     output.save(f"{name}.log", engine.logs(name, LOG_LINES))
 
     def _save_run_file(self, output: OutputFolder) -> None:
-        """It is deleted with the run's folder, and the user may have edited it."""
+        """Save the run file, which the user may have edited, before the run's folder is deleted."""
         folder = self.run.folder
         if folder.invite.exists() and folder.run_file.exists():
             output.save(folder.run_file.name, folder.run_file.read_text(encoding="utf-8"))
 
     def _site_outputs(self) -> dict[str, SiteOutput]:
-        """For the run's page, which can do without a site that doesn't answer."""
+        """Each site's command and last lines, for the saved dashboard. Skips unreachable sites."""
         experiment = saved_experiment(self.run.folder)
         commands = experiment.commands if experiment else {}
         outputs = {}
         for name, (on, _) in self.run.parts().items():
             if name != SYNCER:
                 with suppress(EngineError):
-                    log = self.run.places[on].logs(name, SEARCHED_LINES)
+                    log = self.run.places[on].logs(name, NUM_SEARCHED_LINES)
                     outputs[name] = SiteOutput(commands.get(name, ""), last_command_lines(log))
         return outputs
 
@@ -400,10 +435,11 @@ class Teardown:
     def _export(
         self, parameters: Parameters, account: Account, output: OutputFolder, options: ExportOptions
     ) -> None:
+        """Write the model to disk and verify it, unless an earlier `atoll down` already has."""
         from atoll.launcher.model.export import write_verified  # deferred: torch takes seconds
 
-        what = repr((parameters.versions, options.base, options.partial, options.fp32))
-        earlier = earlier_export(output.root / RECEIPT, what)
+        export_key = repr((parameters.versions, options.base, options.partial, options.fp32))
+        earlier = earlier_export(output.root / RECEIPT, export_key)
         if earlier is not None and options.out in (None, earlier):
             self.model = earlier
             return
@@ -411,42 +447,47 @@ class Teardown:
         out = options.out or next(free)
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, options.base, options.partial)
-        output.save(RECEIPT, leave_note(out, parameters, what, self.run.folder.run_ids, account))
+        output.save(
+            RECEIPT, write_note(out, parameters, export_key, self.run.folder.run_ids, account)
+        )
         self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:
+        """Download the logs and files of the stopped parts, and set `cut_off` and `best`."""
         states, places = {}, {}
         for name, (on, _) in self.run.parts().items():
             if (name, on) in self._stopped:
-                with about(name, on):
+                with naming_errors(name, on):
                     self._nodes[name, on] = nodes_of(self.run.places[on], name)
                     states[name], places[name] = self.run.state_now(name, on), on
         self.cut_off = [name for name, state in states.items() if state.is_cut_off]
         best = best_checkpoint(states)
-        inside = path_at_home(*best) if best else None
-        output.fetch(list(self._nodes.values()), inside)
-        if best and inside:
+        best_in_output = output_path_of(*best) if best else None
+        output.fetch(list(self._nodes.values()), best_in_output)
+        if best and best_in_output:
             name, path = best
-            self.best = path if places[name] == HERE else f"{path} at {name}"
-            if (
-                not inside.is_absolute()
-                and ".." not in inside.parts
-                and (output.root / inside).exists()
-            ):
-                self.best = str(output.root / inside)
+            is_inside = not best_in_output.is_absolute() and ".." not in best_in_output.parts
+            if is_inside and (output.root / best_in_output).exists():
+                self.best = str(output.root / best_in_output)
+            else:
+                self.best = path if places[name] == HERE else f"{path} at {name}"
 
     # ------------------------------------------------------------ delete
 
     def _delete(self, invite: Invite | None) -> None:
+        """Remove the stopped parts, the run's store and its folder, keeping what is still needed.
+
+        The store is kept if the syncer's place didn't answer, and the folder if any place didn't.
+        """
         run = self.run
         self.say("removing what Atoll has made")
         end_relay(run.folder)
-        # In turn, because places with one home directory have the same folders. The place from
-        # which the files were fetched comes first.
+        # One part at a time, because places that share a home directory see the same folders. The
+        # place from which the files were fetched comes first: only it knows what may be deleted.
         sites = sorted(self._parts(is_syncer=False), key=lambda part: part not in self._nodes)
         for name, on in (*sites, *self._parts(is_syncer=True)):
             if (name, on) in self._stopped:
-                with run.noting(on):
+                with run.recording_errors(on):
                     self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
         if invite is not None and invite.store and run.syncer_on not in run.left:
             delete_run(invite.store, invite.run_id)

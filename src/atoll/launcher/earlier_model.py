@@ -1,7 +1,15 @@
-"""The note that `atoll down` leaves with a model, so that a new run can go on from it.
+"""Lets `atoll up --continue` find and read the model that `atoll down` fetched from an earlier run.
 
-The new run keeps the weights (`model_upload.py`), and how far the earlier run had come.
-The states of the sites' optimizers are gone, and so is the syncer's momentum.
+`atoll down` writes two small files for that:
+
+    reef-model/atoll-continue.json    the *note*: how far the run got, and the model's layout
+    reef-output/fetched-model.json    the *receipt*: where the model was saved, and when
+
+The note moves with the model if the user renames its folder. The receipt reveals that the newest
+model has gone missing, so that a run never silently continues from an older one.
+
+The new run keeps the weights (`model_upload.py`) and the earlier run's progress. The sites'
+optimizer states and the syncer's outer momentum are lost.
 """
 
 from __future__ import annotations
@@ -28,50 +36,63 @@ if TYPE_CHECKING:  # it imports torch
     from atoll.launcher.model.parameters import Parameters
 
 NOTE = "atoll-continue.json"
-RECEIPT, STARTED_ANEW = "fetched-model.json", "started-anew.txt"
-"""Files in the output folder. No site's folder has such a name."""
+"""The name of the note, in the model's folder."""
+RECEIPT = "fetched-model.json"
+"""The name of the receipt, in the output folder. It can't clash with a site's folder there."""
+STARTED_ANEW = "started-anew.txt"
+"""An empty file beside a receipt: the run has since been started from scratch."""
 T = TypeVar("T")
 
 
 class EarlierRun(msgspec.Struct, frozen=True):
-    """The note. `files` says under which names the tensors are saved."""
+    """The contents of the note: what a new run needs to know to continue from the model."""
 
     run: str
     fetched_at: float
+    """The Unix time of the export. It also pairs the note with its receipt."""
     share_done: float
+    """The fraction of the run that was done, from 0 to 1."""
     merges_as_new: bool
+    """Whether the run was merged as a new model, rather than as a fine-tune."""
     layout: dict[str, Any]
+    """The names and shapes of the model's tensors (`Layout.to_dict`)."""
     files: ModelFiles
+    """Includes the folders and names under which the tensors are saved."""
     run_ids: tuple[str, ...] = ()
-    """The run's IDs so far. Each loss of its log has given it a new one."""
+    """All IDs that the run has had. It gets a new ID whenever the syncer's state is lost."""
     training: str = ""
+    """The kind of training with which the run began: a code from `core/scaling.py`."""
     account: Account = Account()
     """The time, the cost and the sites' shares so far."""
     training_in_model: str = UNKNOWN_SHARE
+    """How much of the sites' training has reached the model, in words."""
 
 
 class _Origin(msgspec.Struct, frozen=True):
-    """What we need of an export's `atoll.json`."""
+    """The fields that this module needs from an export's `atoll.json`."""
 
     versions: tuple[int, ...]
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """In the output folder, it says where the model was saved."""
+    """The contents of the receipt: where and when a run's model was saved."""
 
     run: str
     fetched_at: float
     folder: str
     what: str = ""
-    """The model's versions, and the options of the export."""
+    """Identifies the export: the model's versions and the export's options, as text."""
     digests: dict[str, str] = {}
-    """The digest of each file, as it was verified."""
+    """The digest of each file right after the export was verified."""
 
 
-def leave_note(
+def write_note(
     model: Path, parameters: Parameters, what: str, run_ids: Sequence[str], account: Account
 ) -> str:
-    """Make it possible to continue from the export in this folder. Returns the receipt's text."""
+    """Write the note into the exported model's folder, and return the receipt's text.
+
+    `what` identifies the export (see `Receipt.what`).
+    """
     note = EarlierRun(
         run=parameters.run,
         fetched_at=time.time(),
@@ -92,24 +113,32 @@ def leave_note(
 
 
 def earlier_export(path: Path, what: str) -> Path | None:
-    """The folder in this receipt, if it has the same export, and all of its files are unchanged."""
+    """The folder of an identical export, so that a repeated `atoll down` can skip the download.
+
+    `path` is the receipt. Returns None if it is missing, if it describes another export than
+    `what`, or if a file of that export has changed.
+    """
     with suppress(SettingsError, OSError):
         receipt = _read(path, Receipt)
         model, digests = Path(receipt.folder), receipt.digests
-        if receipt.what == what and all(
-            digest_of(model / name) == digests[name] for name in digests
-        ):
+        if receipt.what != what:
+            return None
+        if all(digest_of(model / name) == digests[name] for name in digests):
             return model
     return None
 
 
 def read_note(model: Path) -> EarlierRun:
-    """Read a fetched model's note. Raises SettingsError."""
+    """Read the note in a fetched model's folder. Raises SettingsError."""
     return _read(model / NOTE, EarlierRun)
 
 
 def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, Any]:
-    """A fetched model's tensors by their names in the run, as slices that are read on demand."""
+    """Open a fetched model's tensors as lazy safetensors slices, keyed by their names in the run.
+
+    The files stay open until `stack` closes. Raises SettingsError if a tensor is missing or has the
+    wrong shape.
+    """
     from safetensors import SafetensorError, safe_open
 
     saved: dict[tuple[Path, str], Any] = {}
@@ -131,7 +160,7 @@ def open_tensors(model: Path, note: EarlierRun, stack: ExitStack) -> dict[str, A
 
 @contextmanager
 def fetched_parameters(model: Path) -> Iterator[Parameters]:
-    """Read a fetched model, to export it again. Its run is gone."""
+    """Open a fetched model for `atoll export`, which can convert it after its run is gone."""
     from atoll.launcher.model.parameters import (  # deferred: torch takes seconds
         LazyTensors,
         Parameters,
@@ -147,23 +176,25 @@ def fetched_parameters(model: Path) -> Iterator[Parameters]:
 
 
 def record_new_start(run: str) -> None:
-    """The models that were fetched so far belong to an earlier experiment.
+    """Record that the run starts from scratch, so that its fetched models are no longer continued.
 
-    A run that crashes at once leaves nothing else behind. Without this mark, `--continue` after
-    fixing the typo would silently train the earlier experiment's model.
+    A run that crashes at once leaves nothing else behind. Without this record, `--continue` after
+    fixing a typo would silently train the previous experiment's model.
     """
     for path in _receipts_of(run):
         path.with_name(STARTED_ANEW).touch()
 
 
 def last_fetched(run: str) -> Path | None:
-    """The model of this run that was fetched last. Raises SettingsError if that is in doubt.
+    """The folder of this run's most recently fetched model; None if there is none.
 
-    Users rename and move models, and delete output folders. So notes and receipts both count.
+    Users rename and move models, and delete output folders, so both notes and receipts are
+    searched. Raises SettingsError if the newest model is missing, or if the run has since been
+    started from scratch.
     """
     receipts = _receipts_of(run)
     folders = [*Path().glob("*/"), *(Path(receipt.folder) for receipt in receipts.values())]
-    # os.path doesn't raise for another user's folder.
+    # Unlike Path.exists, os.path.exists doesn't raise for a folder that we may not read.
     notes = {folder: read_note(folder) for folder in folders if os.path.exists(folder / NOTE)}  # noqa: PTH110
     models = {note.fetched_at: folder for folder, note in notes.items() if note.run == run}
     newest_at = max(models, default=0.0)
@@ -174,23 +205,25 @@ def last_fetched(run: str) -> Path | None:
                 f"to it, or remove --continue. To go on from an older model, delete {path}"
             )
     for path, receipt in receipts.items():
-        mark = path.with_name(STARTED_ANEW)
-        if receipt.fetched_at == newest_at and mark.exists():
+        flag_file = path.with_name(STARTED_ANEW)
+        if receipt.fetched_at == newest_at and flag_file.exists():
             raise SettingsError(
                 f"run {run!r} was started anew, and has left no model: remove --continue to start "
-                f"it again. To go on from the earlier {models[newest_at]} instead, delete {mark}"
+                f"it again. To go on from the earlier {models[newest_at]} instead, "
+                f"delete {flag_file}"
             )
     return models.get(newest_at)
 
 
 def fetched_from(run_ids: Collection[str]) -> Path | None:
-    """The last model in this folder that was fetched from a run that has had one of these IDs."""
+    """The newest model in the working folder that came from a run with one of these IDs."""
     notes = {path.parent: read_note(path.parent) for path in Path().glob(f"*/{NOTE}")}
     models = [model for model, note in notes.items() if {*note.run_ids} & {*run_ids}]
     return max(models, key=lambda model: notes[model].fetched_at, default=None)
 
 
 def _receipts_of(run: str) -> dict[Path, Receipt]:
+    """The run's receipts in all output folders in the working folder, by their paths."""
     receipts = {path: _read(path, Receipt) for path in Path().glob(f"*/{RECEIPT}")}
     return {path: receipt for path, receipt in receipts.items() if receipt.run == run}
 

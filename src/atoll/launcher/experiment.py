@@ -1,8 +1,12 @@
-"""An experiment is a run's commands, code and configs. `atoll up` never ignores a change to them.
+"""Detects whether the user has changed a run's commands, code or configs since the last `atoll up`.
 
-Which files a command reads can't be known in advance. So every file of code or settings in the
-working folder counts, and any that a command names, except in folders that hold data or results.
-Only a file that was there at the start can change: new ones are mostly what the run has written.
+Together these are the run's *experiment*. `atoll up` saves a fingerprint of it in the run's folder,
+and compares it the next time, so that an edit is never silently ignored.
+
+We can't know in advance which files a command reads. So every code or config file in the working
+folder counts (see `SUFFIXES`), except in folders that hold data or results. A file that a command
+names counts in those folders too. Only edited and deleted files are changes: new files are mostly
+the run's own output.
 """
 
 from __future__ import annotations
@@ -19,32 +23,41 @@ import msgspec
 from atoll.common.store.disk import write_whole
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SitesFile
-from atoll.launcher.working_folder import MARKERS
+from atoll.launcher.working_folder import EXCLUSION_FILES
 from atoll.learner.adapter.own_files import is_result
 
 SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".json", ".jsonnet", ".toml", ".cfg", ".ini", ".gin")
-RESULT = re.compile(r".*\.(safetensors|bin|pt|pth|ckpt)|events\.out\..*|checkpoint-\d+")
-MOST_ENTRIES = 1000
-"""A folder with more holds data."""
-LARGEST_BYTES = 10**7
-"""A larger file holds data."""
+"""The suffixes of code and config files."""
+RESULT_NAME = re.compile(r".*\.(safetensors|bin|pt|pth|ckpt)|events\.out\..*|checkpoint-\d+")
+"""A folder that contains such a name holds results: weights, TensorBoard events, checkpoints."""
+MAX_FOLDER_ENTRIES = 1000
+"""A folder with more entries is assumed to hold data."""
+MAX_FILE_BYTES = 10**7
+"""A larger file is assumed to hold data."""
 
 
 class Experiment(msgspec.Struct, frozen=True):
-    """Each site's command, variables and setup, and the digest of each file."""
+    """The fingerprint of what a run's sites execute. It is stored as JSON in the run's folder."""
 
     commands: dict[str, str]
+    """Each site's training command, by the site's name."""
     variables: dict[str, dict[str, str]]
+    """Each site's environment variables."""
     files: dict[str, str]
+    """The SHA-256 digest of each code or config file, by its path."""
     setups: dict[str, str] = {}
+    """Each site's setup command."""
 
     @property
     def digest(self) -> str:
-        """Identifies the files."""
+        """One hash of all the files' paths and contents."""
         return hashlib.sha256(msgspec.json.encode(self.files, order="sorted")).hexdigest()[:16]
 
     def changes_since(self, earlier: Experiment) -> list[str]:
-        """What differs, in words. Sites may come and go."""
+        """Describe each difference from `earlier`, such as "train.py was edited".
+
+        Adding or removing sites is no change, unless all sites and all commands are new.
+        """
         changes = []
         for name, command in self.commands.items():
             if earlier.commands.get(name, command) != command:
@@ -64,39 +77,46 @@ class Experiment(msgspec.Struct, frozen=True):
         return list(dict.fromkeys(changes))
 
     def save(self, folder: RunFolder) -> None:
-        """Make this the run's experiment."""
+        """Save this experiment in the run's folder, for the next `atoll up` to compare with."""
         write_whole(folder.experiment, msgspec.json.encode(self).decode())
 
 
 def saved_experiment(folder: RunFolder) -> Experiment | None:
-    """The experiment that the run in this folder was last started with."""
+    """The experiment that the run in this folder was last started with, if any."""
     if not folder.experiment.exists():
         return None
     return msgspec.json.decode(folder.experiment.read_bytes(), type=Experiment)
 
 
 def experiment_of(file: SitesFile, run_file: Path | None, folder: RunFolder) -> Experiment:
-    """The experiment as it is now. The run file is no part of it: `up` applies that by itself."""
+    """Fingerprint the current commands and working folder.
+
+    The run file doesn't count, because `atoll up` applies changes to it by itself.
+    """
     commands = {site.name: site.command for site in file.sites}
     named = map(Path, re.findall(r"[\w./-]+", " ".join(commands.values())))
     files = {}
-    for path in (*_files_beside_code(), *named):
+    for path in (*_candidate_files(), *named):
         if path.suffix not in SUFFIXES or is_result(path, folder.claims):
             continue
         with suppress(OSError):  # a name may only exist at the sites
-            if path.stat().st_size <= LARGEST_BYTES and not (run_file and path.samefile(run_file)):
+            if path.stat().st_size <= MAX_FILE_BYTES and not (run_file and path.samefile(run_file)):
                 files[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
     variables = {site.name: site.env for site in file.sites}
     return Experiment(commands, variables, files, {site.name: site.setup for site in file.sites})
 
 
-def _files_beside_code() -> Iterator[Path]:
+def _candidate_files() -> Iterator[Path]:
+    """Yield the files in the working folder, skipping hidden, data and result folders."""
     for folder, folders, files in os.walk("."):
         names = (*folders, *files)
-        has_results = any(name in MARKERS or RESULT.fullmatch(name) for name in names)
-        if folder == "." or not (has_results or len(names) > MOST_ENTRIES):
+        is_excluded = any(name in EXCLUSION_FILES for name in names)  # such as a virtualenv
+        has_results = any(RESULT_NAME.fullmatch(name) for name in names)
+        has_data = len(names) > MAX_FOLDER_ENTRIES
+        if folder == "." or not (is_excluded or has_results or has_data):
             yield from (Path(folder, name) for name in files)
-        elif not any(name in MARKERS for name in names):  # a package may contain a few weights
+        elif not is_excluded:
+            # A Python package may contain a few weights, so keep its code and its subpackages.
             yield from (Path(folder, name) for name in files if name.endswith(".py"))
             folders[:] = [name for name in folders if Path(folder, name, "__init__.py").exists()]
         else:

@@ -1,9 +1,13 @@
-"""Finds a run's parts at their places, for `atoll down`, `atoll logs` and `atoll export`.
+"""Finds the parts of an existing run, for `atoll down`, `logs`, `export`, `watch` and `ls`.
 
-Only places that the user has named are contacted: those that `atoll up` has recorded, or else those
-in the run file or on the command line. The syncer's part holds the run's keys, and lists its other
-places and its store. But another machine could have written anything there, so the user has to name
-these too. A place that doesn't answer is noted, and isn't an error.
+A *part* is the syncer or a site, and its *place* (`on` in the code) is the machine or cluster where
+it was started, such as "ssh://me@box". A place that doesn't answer is recorded in `FoundRun.left`,
+and isn't an error.
+
+Only places that the user has named are contacted: those that `atoll up` has recorded in the run's
+folder, and those in the run file or on the command line. The syncer's files also list the run's
+places and its store. But a remote machine could have written anything there, so the user has to
+confirm these by naming them too.
 """
 
 from __future__ import annotations
@@ -30,70 +34,91 @@ from atoll.launcher.syncer_access import reaching
 
 @dataclass
 class FoundRun:
-    """A run, as found at its places. See `found_run`."""
+    """A run and the parts of it that were found. Create it with `found_run`."""
 
     name: str
     folder: RunFolder
     store: str = ""
+    """The run's bucket or shared folder, if the user has named one."""
     found: dict[str, dict[str, PartState]] = field(default_factory=dict)
-    """The parts at each place that has answered."""
+    """For each place that has answered, the state of each part there, by name."""
     left: dict[str, str] = field(default_factory=dict)
-    """The places where something may be left, and why."""
+    """The error of each place that couldn't be accessed. Parts may be left running there."""
     syncer: Part | None = None
+    """The syncer's description, including the run's keys, if it could be read from its place."""
 
     def __post_init__(self) -> None:
         self.places = Places(self.name, self.folder)
         self._recorded: list[tuple[str, str]] = []
-        self._of_others: set[tuple[str, str]] = set()
+        """The name and place of each part that `atoll up` has recorded."""
+        self._foreign_parts: set[tuple[str, str]] = set()
         """The names and places of parts that were found, but aren't this run's."""
         self.syncer_on = ""
+        """The syncer's place; empty if it is unknown."""
 
     def find(self, known: Iterable[str]) -> None:
-        """Look at these places, and at those that `atoll up` has recorded. This can be repeated."""
+        """Poll the `known` places, and those that `atoll up` has recorded. Call it again to
+        refresh.
+
+        Raises SettingsError if there is no trace of the run.
+        """
         self.found, self.left, self._recorded = {}, {}, recorded_places(self.folder)
         in_parallel(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
+        gone = self._forget_gone_places()
+        self.syncer_on = dict(self._recorded).get(SYNCER, "")
+        if self.syncer_on or not gone:
+            self._find_syncer()
+        self._forget_foreign_parts()
+        if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
+            raise self._not_found_error()
+
+    def _forget_gone_places(self) -> set[str]:
+        """Forget the places that don't answer and that the user has given up. Returns them."""
         given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
         gone = {on for name, on in self._recorded if on in self.left and (name, on) in given_up}
         self._recorded = [(name, on) for name, on in self._recorded if on not in gone]
         self.left = {on: why for on, why in self.left.items() if on not in gone}
-        self.syncer_on = dict(self._recorded).get(SYNCER, "")
-        if self.syncer_on or not gone:
-            self._find_syncer()
+        return gone
+
+    def _forget_foreign_parts(self) -> None:
+        """Forget the parts that have another run's ID, or that `atoll up` didn't start there."""
         run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
         recorded_at = {on for _, on in self._recorded}
         for on, states in self.found.items():
             for name, state in list(states.items()):
-                is_stranger = on in recorded_at and (name, on) not in self._recorded
-                if is_stranger or (run_ids and state.is_of_other_run(run_ids)):
+                is_unrecorded = on in recorded_at and (name, on) not in self._recorded
+                if is_unrecorded or (run_ids and state.is_of_other_run(run_ids)):
                     del states[name]
-                    self._of_others.add((name, on))
-        if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
-            others = [folder.root.name for folder in folders_here()]
-            where = " or on ".join([str(self.folder.root), *self.found])
-            fix = "pass its file, its --dir, or the place of its syncer with --site"
-            if Path(f"{self.name}-output").is_dir():
-                fix = f"it may be down already, see {self.name}-output. If not, {fix}"
-            if others:
-                fix += f". The runs here are: {', '.join(others)}"
-            raise SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
+                    self._foreign_parts.add((name, on))
+
+    def _not_found_error(self) -> SettingsError:
+        others = [folder.root.name for folder in folders_here()]
+        where = " or on ".join([str(self.folder.root), *self.found])
+        fix = "pass its file, its --dir, or the place of its syncer with --site"
+        if Path(f"{self.name}-output").is_dir():
+            fix = f"it may be down already, see {self.name}-output. If not, {fix}"
+        if others:
+            fix += f". The runs here are: {', '.join(others)}"
+        return SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
 
     def _find_syncer(self) -> None:
+        """Set `syncer` and `syncer_on` from the syncer's files, if a place has them."""
         places = [on for on, parts in self.found.items() if SYNCER in parts]
         if self.syncer_on:  # a site can't pose as the syncer
             places = [on for on in places if on == self.syncer_on]
         copies: dict[str, Part] = {}
         for on in places:
-            with self.noting(on):
+            with self.recording_errors(on):
                 part = self.places[on].read_syncer()
                 if part is not None:
                     copies[on] = part
         if not copies:
             return
-        # Places with one home folder all have a copy.
+        # Places that share a home directory all see the part. Prefer the place that it names.
         on = max(copies, key=lambda on: copies[on].table.on == on)
         part = copies[on]
         if part.run_id in self.folder.earlier_ids:
-            return  # from before the run lost its log
+            return  # this syncer was replaced by a rescue (`rescue.py`)
         if self.folder.run_id not in ("", part.run_id):
             raise SettingsError(
                 f"the run {self.name!r} on {on} isn't the one in {self.folder.root}. To end it "
@@ -102,19 +127,23 @@ class FoundRun:
         self.syncer, self.syncer_on = part, on
 
     def _ask(self, on: str) -> None:
-        with self.noting(on):
+        with self.recording_errors(on):
             self.found[on] = self.places[on].states()
 
     @contextmanager
-    def noting(self, on: str) -> Iterator[None]:
-        """Note an engine's error, and go on."""
+    def recording_errors(self, on: str) -> Iterator[None]:
+        """Catch an EngineError in this context, and record it in `left` for the place `on`."""
         try:
             yield
         except EngineError as error:
             self.left.setdefault(on, str(error))
 
     def parts(self) -> dict[str, tuple[str, PartState]]:
-        """The place and the state of each part. Places with one home directory see each other's."""
+        """The place and the state of each part, by name.
+
+        Places that share a home directory see each other's parts. Then the place where the part is
+        active wins.
+        """
         found: dict[str, tuple[str, PartState]] = {}
         for on, states in self.found.items():
             for name, state in states.items():
@@ -123,32 +152,36 @@ class FoundRun:
         return found
 
     def states(self) -> dict[str, PartState]:
-        """The same without the places."""
+        """The state of each part, by name."""
         return {name: state for name, (_, state) in self.parts().items()}
 
     def names_at(self, on: str) -> list[str]:
-        """The parts that are, or should be, at a place."""
+        """The names of the parts that were found at a place, or that `atoll up` has recorded for
+        it.
+        """
         recorded = (name for name, place in self._recorded if place == on)
         names = dict.fromkeys([*self.found.get(on, ()), *recorded])
-        return [name for name in names if (name, on) not in self._of_others]
+        return [name for name in names if (name, on) not in self._foreign_parts]
 
     def state_now(self, name: str, on: str) -> PartState:
-        """Look at a part again. Raises EngineError."""
+        """Poll a part's place for its current state. Raises EngineError."""
         return self.places[on].states().get(name, PartState("stopped"))
 
     @property
     def is_by_hand(self) -> bool:
-        """Whether the user has started its syncer and sites, so that no engine knows them."""
+        """Whether the user has started the syncer and the sites manually, without `atoll up`."""
         return self.folder.invite.exists() and not self.folder.places.exists()
 
     def invite(self) -> Invite | None:
-        """The run's invite, as an operator if its secret can be found. Raises SettingsError if the
-        syncer names places or a store that the user hasn't.
+        """The run's invite, with an operator's rights if the run's secret is available.
+
+        Returns None if no invite can be found. Raises SettingsError if the syncer names places or a
+        store that the user hasn't named.
         """
         if self.folder.invite.exists():
             return invite_at(self.folder.root)
         if self.syncer is None:
-            # Every site can write the store, and so the invite in it.
+            # Any site could have changed the invite in the store, so don't trust its `store`.
             return replace(find_invite(self.store), store=self.store) if self.store else None
         invite = operators_invite(self.syncer)
         claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
@@ -164,7 +197,7 @@ class FoundRun:
         return invite
 
     def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
-        """A context in which this machine can talk to the syncer."""
+        """A context with a watcher that is connected to the run's syncer."""
         if self.syncer is not None:
             return reaching(self.places[self.syncer_on], self.syncer, invite)
         is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
@@ -174,7 +207,11 @@ class FoundRun:
 
 @contextmanager
 def found_run(name: str, folder: RunFolder, known: list[str], store: str) -> Iterator[FoundRun]:
-    """Find a run's parts. Raises SettingsError if there is no trace of it."""
+    """Find a run's parts, and close the connections to their places afterwards.
+
+    `known` has the places that the user has named. Raises SettingsError if there is no trace of the
+    run.
+    """
     run = FoundRun(name, folder, store)
     with closing(run.places):
         run.find(known)

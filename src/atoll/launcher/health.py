@@ -1,7 +1,13 @@
-"""Corrects a run's health by what its places say. `up`, `watch` and `ls` all show the result.
+"""Corrects the health that a run's syncer reports, using what the run's machines report.
 
-The syncer can't know that its status has grown old, or that a site's supervisor is already starting
-a missing site again. `states` always has the parts whose places have answered, and no others.
+`atoll up`, `watch` and `ls` show the result. There are two things that the syncer can't know:
+
+* A missing site is already being restarted, so the user needn't act (`with_restarts_noted`).
+* Its own last status is out of date, because it no longer answers (`with_unknown_health`).
+
+In this module, `states` maps the name of each part (the syncer or a site) to its state, and only
+has the parts whose machines have answered. `repeat` is the phrase that tells the user how to run
+`atoll up` again.
 """
 
 from __future__ import annotations
@@ -19,21 +25,22 @@ from atoll.launcher.node.part import PartState
 from atoll.launcher.node.state import BestCheckpoint, LastHeard
 
 REPEAT = "repeat this command"
-"""How `atoll up` tells its user to run it again."""
+"""The default phrase with which `atoll up` tells the user to run it again."""
 UNKNOWN = "unknown"
-STARTING = ("setting_up", "starting", "restarting")
+"""The health of a run whose syncer doesn't answer."""
+STARTING_STAGES = ("setting_up", "starting", "restarting")
 STALE_S = 5.0
-"""A status is old once the syncer has been silent for this long."""
+"""A status is out of date once the syncer hasn't answered for this long."""
 
 
 def last_heard(states: Mapping[str, PartState]) -> LastHeard:
-    """The newest that any site knows of the run."""
+    """The most recent information about the run that any site has received from the syncer."""
     heard = [state.node.heard for state in states.values()]
     return max(heard, key=lambda each: each.account.at, default=LastHeard())
 
 
 def best_checkpoint(states: Mapping[str, PartState]) -> tuple[str, str] | None:
-    """The site and the path of the best checkpoint, if the trainer keeps one."""
+    """The site and the path of the best checkpoint of all sites, if the trainer tracks one."""
     found: dict[BestCheckpoint, str] = {
         state.node.best: name for name, state in states.items() if state.node.best
     }
@@ -41,50 +48,58 @@ def best_checkpoint(states: Mapping[str, PartState]) -> tuple[str, str] | None:
 
 
 def format_time(at: float) -> str:
-    """A time of day, for a run that may last a week."""
+    """Format a Unix time as in "05 Jan 14:30". It has the date because a run may last a week."""
     return time.strftime("%d %b %H:%M", time.localtime(at))
 
 
 def with_restarts_noted(status: Status, states: Mapping[str, PartState], repeat: str) -> Status:
-    """A current status, whose advice is only for what won't mend itself."""
+    """Return a current status with its advice worded for users of `atoll up`.
+
+    If the only problem is missing sites that are all queued or starting, the advice is replaced by
+    "waiting for SITE to start".
+    """
     if "health" not in status:
         return status
     status = worded_for(status, Audience("up", repeat))
     missing, why = status.get("missing", []), status["health"]["why"]
-    is_all = bool(missing) and {*status.get("troubles", ())} <= {*missing}
-    if (
-        is_all
-        and not status.get("trouble")
-        and all(_is_coming(states.get(name)) for name in missing)
-    ):
+    is_only_problem = {*status.get("troubles", ())} <= {*missing} and not status.get("trouble")
+    if missing and is_only_problem and all(_is_starting(states.get(name)) for name in missing):
         why = f"waiting for {enumerated(sorted(missing))} to start"
     return status | {"health": status["health"] | {"why": why}}
 
 
-def _is_coming(state: PartState | None) -> bool:
+def _is_starting(state: PartState | None) -> bool:
+    """Whether a part is queued, setting up or (re)starting, so that it needs no help."""
     if state is None or not state.is_active:
         return False
-    return state.phase == "waiting" or state.node.stage in STARTING
+    return state.phase == "waiting" or state.node.stage in STARTING_STAGES
 
 
 def with_unknown_health(
     status: Status, states: Mapping[str, PartState], syncer_on: str, repeat: str
 ) -> Status:
-    """The last status of a run whose syncer is silent: since when, and what to do."""
-    own = LastHeard(status.get("health", {}).get("progress", 0.0), account=account_in(status))
-    heard = max(own, last_heard(states), key=lambda each: each.account.at)
+    """Return the last status of a syncer that no longer answers, with its health set to "unknown".
+
+    The new health says when the run was last heard from, and what the user can do.
+    """
+    from_status = LastHeard(
+        status.get("health", {}).get("progress", 0.0), account=account_in(status)
+    )
+    # The sites may have heard from the syncer more recently than this machine.
+    heard = max(from_status, last_heard(states), key=lambda each: each.account.at)
     since = f" since {format_time(heard.account.at)}" if heard.account.at else ""
     why = f"no news of the run{since}. {_what_to_do(states, syncer_on, repeat)}"
     return status | {"health": HealthStatus(state=UNKNOWN, why=why, progress=heard.progress)}
 
 
 def _what_to_do(states: Mapping[str, PartState], on: str, repeat: str) -> str:
+    """Advice for the user when the syncer at the place `on` doesn't answer."""
     syncer, if_gone = states.get(SYNCER), f"If {on} is gone for good, leave it out and {repeat}"
     if syncer is None and not states:
         return f"No machine of the run answers. If this one is offline, the run goes on. {if_gone}"
     if syncer is None:
         return f"The syncer's machine doesn't answer. {if_gone}: the run goes on at the others"
-    if _is_coming(syncer):
+    if _is_starting(syncer):
         return "The syncer is being started again"
     if syncer.is_active:
         return "The syncer is running, and this machine is trying to reach it"

@@ -1,14 +1,16 @@
-"""Finds the model of a run that `atoll up` has started.
+"""Finds the newest model of a run that `atoll up` has started, for `atoll down` and `atoll export`.
 
-The first source that has it counts:
+The syncer keeps the model in the run's *log*, its durable state. Each site also saves a copy of the
+model from time to time. These sources are tried in order:
 
-    1. the run's log, if this machine can read it: in a store, or in the run's folder here
-    2. the syncer, which sends the fewest bytes
-    3. the syncer's disk, for when the syncer no longer starts
-    4. the newest copy that a site has saved, for when that disk is gone
+    1. the log itself, if this machine can read it: in a bucket, a shared folder or the run's folder
+    2. the running syncer, which sends fewer bytes than its files have
+    3. the log on the syncer's disk, in case the syncer no longer starts
+    4. the newest copy at a site, in case that disk is gone
 
-"No model" lets `atoll down` delete the run. So that is only the answer if the run's log says so, or
-if no syncer has ever run. Anything else is an error.
+The answer "there is no model" allows `atoll down` to delete the run. So it is only given if the log
+says so, if no syncer has ever run, or if the model has been fetched before. Any other failure to
+find the model raises an error.
 """
 
 from __future__ import annotations
@@ -41,47 +43,53 @@ from atoll.launcher.engines.calls import EngineError, NoModelError, last_line
 from atoll.launcher.engines.part_files import PartFiles
 from atoll.launcher.found_run import FoundRun
 from atoll.launcher.health import format_time, last_heard
-from atoll.launcher.log_excerpts import NUM_LINES
+from atoll.launcher.log_excerpts import NUM_CRASH_LINES
 from atoll.launcher.model.parameters import NotPublishedError, Parameters, from_store, from_syncer
 from atoll.launcher.model.site_copy import from_site_copy
 from atoll.launcher.node.part import Part, syncers_store
-from atoll.launcher.parts import about
+from atoll.launcher.parts import naming_errors
 from atoll.launcher.placement import has_lost_log
 
 LINGER_S = 12.0
 """Unless a site still needs it, a syncer exits within this time after the run's end."""
-COPY = "learners/{site}/*.model/*"
-"""The files of a site's copy, in the folder of its part, or of the run for a site that is here."""
+COPY_PATTERN = "learners/{site}/*.model/*"
+"""Matches the files of a site's copy, in the site's folder (for a local site: the run's folder)."""
 
 
 @dataclass(frozen=True)
 class _SavedCopy:
-    """A site's copy, before it is downloaded. `nodes` is empty for a site on this machine."""
+    """A site's copy of the model, before it is downloaded."""
 
     site: str
     saved_s: float
+    """The Unix time at which its newest file was written."""
     nodes: dict[PartFiles, list[PartFile]]
+    """Its files on each of the site's machines. Empty for a site on this machine."""
 
 
 @dataclass
 class ModelSearch:
-    """See `found_model`."""
+    """One search for a run's model, and its result. Create it with `found_model`."""
 
     run: FoundRun
     fp32: bool
+    """Whether to read the weights in float32."""
     may_restart: bool
+    """Whether the syncer may be restarted to serve the model. Only if the run is being stopped."""
     say: Callable[[str], None]
     stack: ExitStack
-    """Holds the tunnels and the downloaded files, which the tensors are read from later."""
+    """Keeps the tunnels open and the downloaded files on disk, because tensors are read lazily."""
     parameters: Parameters | None = None
+    """The model that was found; None if the run has none."""
     past: Past = field(default_factory=Past)
-    """What the run's page shows. A site's copy doesn't have that."""
+    """The run's last status and the dashboard's history. Empty if the log wasn't read."""
     has_read_log: bool = False
+    """Whether the log was read, directly or through the syncer."""
     log_error: str = ""
     """Why the run's log couldn't be read. It may still exist, with a newer model than any copy."""
 
     def search(self) -> None:
-        """Try each source in turn."""
+        """Try each source in turn, and set `parameters`. Raises EngineError."""
         run, invite = self.run, self.run.invite()
         try:
             if invite is not None:
@@ -98,19 +106,25 @@ class ModelSearch:
             )
             return
         if run.syncer is None and run.folder.was_fetched.exists():
-            return  # an earlier `down` may have removed the syncer, and left a site that was away
+            return  # an earlier `down` fetched the model and removed the syncer, but not all sites
+        self._try_copies(invite)
+
+    def _try_copies(self, invite: Invite | None) -> None:
+        """Use the newest readable copy at a site. Without one, raise unless no model is lost."""
+        run = self.run
         why_not = f"the run's log wasn't found on {run.syncer_on} (is its disk mounted?)"
         why_not = self.log_error or (why_not if run.syncer_on else "its machine is gone")
-        # Even a log without a model isn't proof: the syncer may have begun it on an empty disk.
+        # Try the copies even if the log has no model: the syncer may have begun a new log on an
+        # empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
-        has_seen_all = True
+        has_checked_all = True
         for copy in copies:
             try:
                 parameters = self._read_copy(copy, invite)
             except (EngineError, NotPublishedError) as error:
                 self.say(f"can't use the copy of the model at {copy.site}: {error}")
                 if isinstance(error, EngineError):
-                    has_seen_all = False
+                    has_checked_all = False
                 continue
             heard = last_heard(run.states())
             self.parameters = replace(
@@ -119,7 +133,7 @@ class ModelSearch:
             self.say(f"the syncer has no model to give: {why_not}")
             self.say(f"using the copy that {copy.site} saved on {format_time(copy.saved_s)}")
             return
-        if not has_seen_all:
+        if not has_checked_all:
             raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
         if self.has_read_log:
             return
@@ -133,6 +147,7 @@ class ModelSearch:
     # ------------------------------------------------------------ the syncer's log
 
     def _try_log(self, invite: Invite) -> None:
+        """Try the sources 1 to 3 from the top of this module, which all use the run's log."""
         run = self.run
         if invite.store:
             blobs = store_at(invite.store)
@@ -143,9 +158,9 @@ class ModelSearch:
             self._read_log(invite, run.folder.blobs())
         elif run.syncer is not None:
             if has_lost_log(run.places[run.syncer_on], has_syncer_part=True):
-                return  # a syncer would begin a new log, which says that there is no model
+                return  # a restarted syncer would begin a new log, and report no model
             try:
-                with about(SYNCER, run.syncer_on):
+                with naming_errors(SYNCER, run.syncer_on):
                     self._ask_syncer(run.syncer, invite)
             except (EngineError, RefusedHereError) as error:
                 nodes = run.places[run.syncer_on].files(SYNCER)
@@ -160,8 +175,10 @@ class ModelSearch:
             raise EngineError(run.left[run.syncer_on])
 
     def _read_log(self, invite: Invite, blobs: Blobs) -> None:
+        """Read the log in `blobs`, and set `parameters` if it has every fragment of the model."""
         if not has_begun(blobs):
-            self.has_read_log = not self.run.folder.has_run.exists()  # nothing has been lost
+            # An empty log only proves that there is no model if no syncer has ever run.
+            self.has_read_log = not self.run.folder.has_run.exists()
             return
         found = stored_model(read_run(blobs))
         self.has_read_log, self.past = True, load_history(blobs)
@@ -169,10 +186,11 @@ class ModelSearch:
             self.parameters = from_store(invite, self.run.folder.root, blobs, self.fp32)
 
     def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
+        """Get the model from the syncer, restarting it first if allowed. Raises EngineError."""
         engine = self.run.places[self.run.syncer_on]
         if syncer.table.on != engine.on:
             raise EngineError("its part.json is for another place")
-        if self.may_restart:  # a syncer exits when its run has ended, unless it starts after that
+        if self.may_restart:  # a syncer exits after its run's end, unless `keeps_serving` is set
             self.say("asking the syncer for the model")
             syncer = msgspec.structs.replace(syncer, keeps_serving=True)
             engine.stop(SYNCER)
@@ -185,11 +203,11 @@ class ModelSearch:
             if poll.answers:
                 break
             if not self.run.state_now(SYNCER, engine.on).is_active or poll.silent_s > limit_s:
-                said = engine.logs(SYNCER, NUM_LINES)
-                raise EngineError(f"it doesn't serve the model: {last_line(said)}", said)
+                output = engine.logs(SYNCER, NUM_CRASH_LINES)
+                raise EngineError(f"it doesn't serve the model: {last_line(output)}", output)
             time.sleep(max(POLL_S, engine.poll_s / 3))
         if poll.status["phase"] == ENDED and not self.may_restart:
-            time.sleep(LINGER_S)
+            time.sleep(LINGER_S)  # don't begin a download from a syncer that is about to exit
             if not watcher.poll().answers:
                 raise EngineError("it has exited, because the run is over")
         self.has_read_log = True
@@ -199,25 +217,28 @@ class ModelSearch:
             self.parameters = from_syncer(watcher.invite, self.fp32)
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
-        """Copy the run's log, but of all the model's versions only the newest."""
-        there, here = syncers_store(invite.run, invite.run_id), self._new_folder()
-        files = [file for file in node.new_files() if file.path.is_relative_to(there)]
-        names = {file: str(file.path.relative_to(there)) for file in files}
+        """Download the run's log, without the weight files that the newest model doesn't need."""
+        remote_store, local_store = syncers_store(invite.run, invite.run_id), self._new_folder()
+        files = [file for file in node.new_files() if file.path.is_relative_to(remote_store)]
+        names = {file: str(file.path.relative_to(remote_store)) for file in files}
         versions = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
-        node.download({file: here / names[file] for file in files if file not in versions})
-        blobs = store_at(str(here))
+        node.download({file: local_store / names[file] for file in files if file not in versions})
+        blobs = store_at(str(local_store))
         found = stored_model(read_run(blobs)) if has_begun(blobs) else None
         chains = () if found is None else found.chains.values()
         needed = {name for chain in chains for stored in chain.needed for name in stored.files}
-        node.download({file: here / names[file] for file in versions if names[file] in needed})
+        node.download(
+            {file: local_store / names[file] for file in versions if names[file] in needed}
+        )
         return blobs
 
     # ------------------------------------------------------------ the sites' copies
 
     def _copies(self) -> Iterator[_SavedCopy]:
+        """Yield the copy of each site that has one. Places that don't answer are skipped."""
         for site, (on, _) in self.run.parts().items():
-            pattern, nodes = COPY.format(site=site), {}
-            with self.run.noting(on):
+            pattern, nodes = COPY_PATTERN.format(site=site), {}
+            with self.run.recording_errors(on):
                 for node in self.run.places[on].files(site):
                     nodes[node] = [file for file in node.new_files() if file.path.match(pattern)]
             times = [file.modified_s for files in nodes.values() for file in files]
@@ -226,10 +247,11 @@ class ModelSearch:
                 yield _SavedCopy(site, max(times), nodes)
 
     def _read_copy(self, copy: _SavedCopy, invite: Invite | None) -> Parameters:
+        """Download a site's copy, if it is remote, and open it."""
         root = self._new_folder() if copy.nodes else self.run.folder.root
         for node, files in copy.nodes.items():
             node.download({file: root / file.path for file in files})
-        folders = {path.parent for path in root.glob(COPY.format(site=copy.site))}
+        folders = {path.parent for path in root.glob(COPY_PATTERN.format(site=copy.site))}
         return from_site_copy(sorted(folders), invite.run_id if invite else None, self.fp32)
 
     def _new_folder(self) -> Path:
@@ -241,8 +263,10 @@ class ModelSearch:
 def found_model(
     run: FoundRun, fp32: bool, may_restart: bool, say: Callable[[str], None]
 ) -> Iterator[ModelSearch]:
-    """Find the run's model. Its `parameters` can be read inside the block, and are None if the run
-    has no model yet. Raises EngineError if the model can't be reached or is lost.
+    """Find the run's model. The result's `parameters` can only be read inside the `with` block.
+
+    They are None if the run has no model yet. Raises EngineError if the model is unreachable or
+    lost.
     """
     with ExitStack() as stack:
         search = ModelSearch(run, fp32, may_restart, say, stack)

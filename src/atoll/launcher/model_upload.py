@@ -1,7 +1,12 @@
-"""Sends a fetched model to a new run's syncer, as its version 0.
+"""Uploads the model of an earlier run to a new run's syncer, as the new run's initial weights.
 
-That is the same upload as a first learner's. So it works at every place, and one tile at a time.
-The sites then download the model like learners that come late.
+`atoll up` calls `send_model` before it starts the sites, when it continues a run that was taken
+down or has lost its log (`earlier_model.py`). Normally the first learner uploads the initial
+weights (*version 0*). This module uses the same protocol, so it works wherever the syncer is. The
+sites then download the model like any learner that joins late.
+
+A model is divided into *fragments*, and each fragment into *tiles* of a few million values. The
+tiles are read from disk as they are sent, so the model doesn't have to fit in memory.
 """
 
 from __future__ import annotations
@@ -30,23 +35,29 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
 
 CONTACT_S = 120.0
-"""How long the syncer may be out of reach."""
-PAUSE_S, CLOSE_S = 1.0, 2.0
+"""How long the syncer may be unreachable before the upload fails."""
+RETRY_S = 1.0
+"""The pause before a failed upload is retried."""
+CLOSE_S = 2.0
+"""How long to wait for the transport to stop."""
 
 
 def send_model(model: Path, invite: Invite) -> Iterator[float]:
-    """Send the model as version 0, and yield the share that is saved. It is safe to repeat.
+    """Upload the model in the folder `model`, and yield the fraction that is done so far.
 
-    `invite` has to be an operator's. Raises LinkError or SettingsError.
+    It is safe to repeat. `invite` must have an operator's rights. Raises LinkError or
+    SettingsError.
     """
     note, endpoint = read_note(model), endpoint_of(invite)
-    earlier = Layout.from_dict(note.layout)
+    earlier_layout = Layout.from_dict(note.layout)
     with ExitStack() as stack:
         tensors = open_tensors(model, note, stack)
         syncer = stack.enter_context(closing(FirstContact(endpoint, time.monotonic() + CONTACT_S)))
-        # The new run may divide the model differently.
-        terms = syncer.terms().for_model(earlier.numel)
-        layout = Layout.from_specs(earlier.tensors, terms.protocol.P, earlier.frozen_digests)
+        # The new run's settings may divide the model into different fragments and tiles.
+        terms = syncer.terms().for_model(earlier_layout.numel)
+        layout = Layout.from_specs(
+            earlier_layout.tensors, terms.protocol.P, earlier_layout.frozen_digests
+        )
         layout = syncer.agree(replace(layout, tile_numel=terms.tile_numel))
         syncer.send_model_files(note.files)  # so that a site with another tokenizer is refused
 
@@ -60,7 +71,7 @@ def send_model(model: Path, invite: Invite) -> Iterator[float]:
 
 
 def _upload(transport: Transport, connection: Connection, upload: TileUpload) -> None:
-    """Send a fragment, also across a broken link or a restart of the syncer."""
+    """Upload one fragment. Retries after a broken connection or a restart of the syncer."""
     transport.up.note_progress()
     while True:
         try:
@@ -69,15 +80,20 @@ def _upload(transport: Transport, connection: Connection, upload: TileUpload) ->
         except LinkError as error:
             if not error.retryable or time.monotonic() > transport.up.moved_s + CONTACT_S:
                 raise
-        time.sleep(PAUSE_S)
+        time.sleep(RETRY_S)
 
 
 def _tile_file(tensors: dict[str, Any], tiles: tuple[Tile, ...], number: int) -> Body:
+    """Encode the tile with this number for uploading, without loss."""
     return TileFile.exact(tile_values(tensors, tiles[number])).body
 
 
 def tile_values(slices: dict[str, Any], tile: Tile) -> torch.Tensor:
-    """Read a tile from the slices of safetensors files, which are keyed by canonical name."""
+    """Read one tile's values into a flat tensor.
+
+    `slices` maps each tensor's name in the run to its safetensors slice. A tile consists of
+    *spans*, each of which is a range of values from one tensor.
+    """
     values = torch.zeros(tile.size)
     for span in tile.spans:
         tensor = slices[span.piece.name]

@@ -1,20 +1,23 @@
-"""What the sites' commands have written: brings it home, or keeps it where it is.
+"""Downloads the logs and files that the sites have written, and then cleans up their machines.
+
+`atoll down` uses this for all parts (the syncer and the sites), and `atoll up` for sites that were
+removed from the run. The output folder of the run "reef" looks like this:
 
     reef-output/
-        page.html        the run's page
+        page.html        the run's dashboard
         syncer.log       what each part has printed
         box-a.log
         box-a/out/...    what the command has written in its copy of the working folder
 
-Such a file is only deleted once its copy on this machine is verified. Otherwise it stays on its
-machine, and the user is told where. These aren't fetched:
+A file that the user's command has written is only deleted once its downloaded copy is verified.
+Otherwise it stays on its machine, and the user is told where. These files aren't downloaded:
 
 * Optimizer states.
-* Large files of all sites but one, because all have the same model.
-* Large files in checkpoints, except in the best one, or else the newest.
-* What doesn't fit on this machine's disk, or would replace a different file here.
+* Large files of all sites but one, because all sites have the same model.
+* Large files in checkpoints, except in the best checkpoint, or else the newest.
+* Files that don't fit on this machine's disk, or would replace a different file here.
 
-A checkpoint is only of use as a whole. So if one of its files stays, all of them do.
+A partial checkpoint is useless. So if one of a checkpoint's files stays, all of them stay.
 """
 
 from __future__ import annotations
@@ -34,48 +37,60 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.answers import PartFile
 from atoll.launcher.engines.calls import printable
 from atoll.launcher.engines.part_files import PartFiles, spare_bytes
-from atoll.launcher.parts import about
+from atoll.launcher.parts import naming_errors
 from atoll.launcher.working_folder import ORIGIN
 
 LARGE_BYTES = 20 * 10**6
+"""Files of at least this size count as large."""
 BLOCK_BYTES = 4096
-"""What a file takes on a disk beyond its size, at most."""
+"""The most disk space that a file takes beyond its size."""
 LOG_LINES = 10**6
-"""How much of a log is saved if the engine has no file for it."""
+"""How many lines of a log are saved if the engine can't download the log as a file."""
 LOG, WORKING_FOLDER = PurePosixPath("log"), PurePosixPath("work")
+"""The paths of the log and of the working folder, within a part's folder on its machine."""
 OPTIMIZER_STATE = re.compile(
     r"(.*/)?(optimizer[^/]*\.(pt|bin)|optimizer_\d+/.*|.*optim_states\.pt)"
 )
-"""As transformers, accelerate, FSDP and DeepSpeed name it."""
+"""Matches the optimizer states of transformers, accelerate, FSDP and DeepSpeed."""
 CHECKPOINT = re.compile(r"(checkpoint|step|epoch)[-_]\d+")
+"""Matches the name of a checkpoint's folder."""
 TRAINER_STATE = "trainer_state.json"
+"""The file in which Hugging Face's Trainer names its best checkpoint."""
 
 
 @dataclass
 class Node:
-    """One machine's folder of a part. `label` is the part's name, and for later nodes `NAME.2`."""
+    """A part's folder on one machine. A site with several machines has one `Node` for each."""
 
     label: str
+    """Its name in the output folder: the part's name, or `NAME.2` and so on for further machines.
+    """
     on: str
+    """The part's place, such as "ssh://me@box"."""
     files: PartFiles
     written: dict[PartFile, PurePosixPath]
     """The log and the command's files, each with its path in the output folder."""
     fetched: set[PartFile] = field(default_factory=set)
+    """The files whose downloaded copies are verified."""
 
 
 def nodes_of(engine: Engine, name: str) -> list[Node]:
-    """A stopped part's folders, if the engine can read them. Raises EngineError."""
+    """List a stopped part's files on each of its machines. Raises EngineError.
+
+    The result is empty if the engine can't download files, or doesn't have to.
+    """
     nodes: list[Node] = []
     for files in engine.files(name):
-        label, own = f"{name}.{len(nodes) + 1}" if nodes else name, files.non_results()
-        results = [file for file in files.new_files() if file.path not in own]
+        label, non_results = f"{name}.{len(nodes) + 1}" if nodes else name, files.non_results()
+        results = [file for file in files.new_files() if file.path not in non_results]
         if all(results != list(node.written) for node in nodes):  # nodes may share their disk
-            written = {file: _path_at_home(label, file.path) for file in results}
+            written = {file: _output_path(label, file.path) for file in results}
             nodes.append(Node(label, engine.on, files, written))
     return nodes
 
 
-def _path_at_home(label: str, path: PurePosixPath) -> PurePosixPath:
+def _output_path(label: str, path: PurePosixPath) -> PurePosixPath:
+    """Map a path in a part's folder to its path in the output folder."""
     if path == LOG:
         return PurePosixPath(f"{label}.log")
     if WORKING_FOLDER in path.parents:
@@ -84,24 +99,26 @@ def _path_at_home(label: str, path: PurePosixPath) -> PurePosixPath:
 
 
 def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) -> list[str]:
-    """Remove a stopped part, except for the command's files that weren't fetched. Returns a
-    sentence for each folder that has such files. Raises EngineError.
+    """Remove a stopped part from its place, except for the command's files that weren't fetched.
+
+    `nodes` says what was fetched; None means that nothing was meant to be. Returns a sentence for
+    each folder in which files remain. Raises EngineError.
     """
     if nodes is None:  # nothing was to be fetched
         for files in engine.files(name):
             files.delete_fetched([LOG])
     for node in nodes or ():
         staying = {
-            _whole_of(path) for file, path in node.written.items() if file not in node.fetched
+            _group_of(path) for file, path in node.written.items() if file not in node.fetched
         }
         node.files.delete_fetched(
-            file.path for file in node.fetched if _whole_of(node.written[file]) not in staying
+            file.path for file in node.fetched if _group_of(node.written[file]) not in staying
         )
     sentences = []
     for folder, left in engine.remove(name):
         largest = printable(str(max(left, key=lambda file: file.num_bytes).path))
         what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
-        sentence = f"left {what} ({_size(left)}) in {folder} on {engine.on}"
+        sentence = f"left {what} ({_format_size(left)}) in {folder} on {engine.on}"
         if any(CHECKPOINT.search(str(file.path)) for file in left):
             sentence += ". To resume from one of its checkpoints, you need these too"
         if command := engine.copy_command(folder):
@@ -110,64 +127,74 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
     return sentences
 
 
-def _whole_of(path: PurePosixPath) -> PurePosixPath:
-    """The folder whose files belong together with this one."""
+def _group_of(path: PurePosixPath) -> PurePosixPath:
+    """The folder whose files are only deleted together with this file: its checkpoint or parent."""
     return _checkpoint_of(path) or path.parent
 
 
-def path_at_home(label: str, path: str) -> PurePosixPath:
-    """Where the output folder gets a path that a site's command has named."""
-    return _path_at_home(label, PurePosixPath(os.path.normpath(WORKING_FOLDER / path)))
+def output_path_of(label: str, path: str) -> PurePosixPath:
+    """Map a path as a site's command names it, such as "out/best", to the output folder."""
+    return _output_path(label, PurePosixPath(os.path.normpath(WORKING_FOLDER / path)))
 
 
 class OutputFolder:
-    """`NAME-output`. A repeated `atoll down` continues it, until the run is down."""
+    """The folder `NAME-output` on this machine, which is created when the first file is saved.
+
+    A repeated `atoll down` adds to the same folder until `close` is called. If the name is taken,
+    `NAME-output-2` is used, and so on.
+    """
 
     def __init__(self, run: str, run_id: str, say: Callable[[str], None]) -> None:
         self._run, self._say = run, say
-        self._origin = json.dumps({"run": run, "run_id": run_id})
+        self._origin_text = json.dumps({"run": run, "run_id": run_id})
         self.root = next(path for path in numbered_paths(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
+        """Whether `path` is this run's unclosed output folder, or doesn't exist yet."""
         with suppress(OSError):
-            return (path / ORIGIN).read_text(encoding="utf-8") == self._origin
+            return (path / ORIGIN).read_text(encoding="utf-8") == self._origin_text
         return not path.exists()
 
     def _create(self) -> None:
         self.root.mkdir(exist_ok=True)
-        (self.root / ORIGIN).write_text(self._origin, encoding="utf-8")
+        (self.root / ORIGIN).write_text(self._origin_text, encoding="utf-8")
 
     def close(self) -> None:
-        """The run is down. What a machine brings back later mustn't replace its page and logs."""
+        """Finish the folder, so that a machine that comes back later can't overwrite its files."""
         if self.root.exists():
             write_whole(self.root / ORIGIN, json.dumps({"run": self._run}))
 
     def save(self, name: str, text: str) -> None:
-        """Save a file of ours, such as a log, unless it is empty."""
+        """Save a text file, such as a log, unless the text is empty."""
         if text:
             self._create()
             write_whole(self.root / name, text)
 
     def fetch(self, parts: Sequence[Sequence[Node]], best: PurePosixPath | None = None) -> None:
-        """Download the parts' logs and files. `best` is the run's best checkpoint in this folder.
-        Raises EngineError and OSError.
+        """Download logs and files by the rules at the top of this module. Raises EngineError or
+        OSError.
+
+        `parts` has the nodes of each part. `best` is the path that the run's best checkpoint has
+        within this folder.
         """
         nodes = [node for of_part in parts for node in of_part]
+        # The most important files come first, in case the disk fills up: logs, then small files.
         for node in nodes:
             logs = [file for file in node.written if file.path == LOG]
-            for file in logs:  # an earlier `down` may have fetched its beginning
+            for file in logs:  # an earlier `down` may have fetched a shorter version
                 delete_file(self.root / node.written[file])
             self._download(node, logs)
         for node in nodes:
             self._download(node, [file for file in _results(node) if file.num_bytes < LARGE_BYTES])
-        # The site that wrote a large file last has come the furthest.
+        # Take large files from the site that wrote one last, because it has trained the longest.
         main_site = max(parts, key=_last_large_write_s, default=())
-        wanted = {None, *self._wanted_checkpoints(main_site)}
+        wanted = {None, *self._wanted_checkpoints(main_site)}  # None: not in a checkpoint
         for node in main_site:
             large = _large_files(node)
             self._download(
                 node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
             )
+        # The run's best checkpoint may be at another site.
         for node in nodes:
             due = (file for file in _large_files(node) if file not in node.fetched)
             self._download(
@@ -175,7 +202,9 @@ class OutputFolder:
             )
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
-        """In each folder with checkpoints, the one that the trainer calls best, or the newest."""
+        """Choose one checkpoint in each folder that has some: the trainer's best, or else the
+        newest.
+        """
         newest: dict[PurePosixPath, PurePosixPath] = {}
         best: dict[PurePosixPath, PurePosixPath] = {}
         files = [(file, node, path) for node in nodes for file, path in node.written.items()]
@@ -186,14 +215,16 @@ class OutputFolder:
                 continue
             newest[checkpoint.parent] = checkpoint
             if path.name == TRAINER_STATE and file in node.fetched:
-                with suppress(ValueError, TypeError, KeyError, RecursionError):  # it may name none
+                with suppress(
+                    ValueError, TypeError, KeyError, RecursionError
+                ):  # there may be no best
                     state = json.loads((self.root / path).read_bytes())
                     name = PurePosixPath(state["best_model_checkpoint"]).name
                     best[checkpoint.parent] = checkpoint.with_name(name)
         return set((newest | best).values())
 
     def _download(self, node: Node, files: Sequence[PartFile]) -> None:
-        """Download as many of these files as fit, the smallest first."""
+        """Download as many of these files as fit on the disk, preferring the smallest."""
         if not files:
             return
         self._create()
@@ -207,17 +238,18 @@ class OutputFolder:
                 del targets[file]
         if left:
             self._say(
-                f"{self.root} has no room for {_size(left)} from {node.label}, which stay there"
+                f"{self.root} has no room for {_format_size(left)} from {node.label}, "
+                "which stay there"
             )
-        coming = set(new) - left
-        if sum(file.num_bytes for file in coming) >= LARGE_BYTES:
-            self._say(f"fetching {_size(coming)} from {node.label}")
-        with about(node.label, node.on):
+        downloads = set(new) - left
+        if sum(file.num_bytes for file in downloads) >= LARGE_BYTES:
+            self._say(f"fetching {_format_size(downloads)} from {node.label}")
+        with naming_errors(node.label, node.on):
             node.fetched |= node.files.download(targets)
 
 
 def numbered_paths(stem: str) -> Iterable[Path]:
-    """STEM, STEM-2, STEM-3, and so on."""
+    """Yield the paths STEM, STEM-2, STEM-3, and so on without end."""
     return (Path(stem if number == 1 else f"{stem}-{number}") for number in count(1))
 
 
@@ -232,13 +264,15 @@ def _large_files(node: Node) -> list[PartFile]:
 
 
 def _last_large_write_s(nodes: Sequence[Node]) -> float:
+    """When a large file was last written on these nodes; 0 if there is none."""
     return max((file.modified_s for node in nodes for file in _large_files(node)), default=0.0)
 
 
 def _checkpoint_of(path: PurePosixPath) -> PurePosixPath | None:
-    folders = path.parents[:-2]  # without the site's own, which may be called step-1
+    """The checkpoint folder that contains a path in the output folder, if any."""
+    folders = path.parents[:-2]  # skip the site's folder: a site may be called step-1
     return next((folder for folder in folders if CHECKPOINT.fullmatch(folder.name)), None)
 
 
-def _size(files: Collection[PartFile]) -> str:
+def _format_size(files: Collection[PartFile]) -> str:
     return f"{sum(file.num_bytes for file in files) / 1e6:,.1f} MB"

@@ -1,4 +1,9 @@
-"""How a run is doing, for `atoll watch` and `atoll ls`. Nothing here changes the run."""
+"""Reads the state of a run for `atoll watch` and `atoll ls`. Nothing here changes the run.
+
+There are two sources: the syncer's status, and the *places* (machines or clusters) where `atoll up`
+has started the syncer and the sites. The places tell us what is running even if the syncer doesn't
+answer. `RunMonitor` polls both, and `overview_of` sums a run up in one line.
+"""
 
 from __future__ import annotations
 
@@ -21,28 +26,29 @@ from atoll.launcher.health import UNKNOWN, with_restarts_noted, with_unknown_hea
 from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.syncer_access import read_saved_status
 
-ASK_AGAIN_S = 15.0
-"""While something is wrong, the places are asked this often."""
+PLACES_POLL_S = 15.0
+"""How often the places are polled while a site is missing or the syncer doesn't answer."""
 REPEAT_UP = "repeat `atoll up`"
 
 
 class RunMonitor:
-    """Follows a run of `atoll up` through its places. See `monitoring`."""
+    """Polls a run that `atoll up` has started. Create it with `monitoring`."""
 
     def __init__(self, run: FoundRun, stack: ExitStack) -> None:
         self.run, self._stack = run, stack
         self.watcher = Watcher(invite_at(run.folder.root))
-        self._reached = ""
-        """The place and the ID of the syncer that `watcher` asks. A move changes them."""
-        self._asked_s = time.monotonic()
+        self._connected_to = ""
+        """The place and run ID of the syncer that `watcher` polls. They change if the syncer moves.
+        """
+        self._places_polled_s = time.monotonic()
 
     def poll(self) -> Poll:
-        """The status, with the verdict of `health.py`. This may take some seconds."""
+        """Poll the syncer, and correct the run's health (`health.py`). This may take seconds."""
         poll = self._ask_syncer()
         is_wrong = not poll.answers or poll.status.get("missing")
-        if is_wrong and time.monotonic() > self._asked_s + ASK_AGAIN_S:
+        if is_wrong and time.monotonic() > self._places_polled_s + PLACES_POLL_S:
             self.run.find([])
-            self._asked_s = time.monotonic()
+            self._places_polled_s = time.monotonic()
         states = self.run.states()
         if poll.answers or poll.status.get("phase") == ENDED:
             return replace(poll, status=with_restarts_noted(poll.status, states, REPEAT_UP))
@@ -51,27 +57,30 @@ class RunMonitor:
         )
 
     def _ask_syncer(self) -> Poll:
+        """Poll the syncer, connecting first if needed. If it has exited, read its last status."""
         run, on = self.run, self.run.syncer_on
-        syncer, tunnel_s = run.states().get(SYNCER), 0
+        syncer, tunnel_wait_s = run.states().get(SYNCER), 0
         try:
-            if self._reached != f"{on} {run.folder.run_id}" and (
-                syncer or self.watcher.invite.store
-            ):
+            target = f"{on} {run.folder.run_id}"
+            can_connect = syncer or self.watcher.invite.store
+            if self._connected_to != target and can_connect:
                 self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
-                self._reached = f"{on} {run.folder.run_id}"
+                self._connected_to = target
                 is_tunnel = syncer and syncer.is_active and on != HERE and not self.watcher.blobs
-                tunnel_s = 2 * CONNECT_S if is_tunnel else 0
-            if not self._reached:
+                tunnel_wait_s = 2 * CONNECT_S if is_tunnel else 0
+            if not self._connected_to:
                 return Poll({}, run.left.get(on, "its syncer isn't there"))
             if syncer and not syncer.is_active and self.watcher.blobs is None:
                 read_saved_status(self.watcher, run.places[on], self._stack)
             poll = self.watcher.poll()
-            while not poll.answers and poll.silent_s < tunnel_s:
+            # A new SSH tunnel takes a moment to open.
+            while not poll.answers and poll.silent_s < tunnel_wait_s:
                 time.sleep(POLL_S)
                 poll = self.watcher.poll()
         except (EngineError, RefusedHereError) as error:
             return Poll({}, str(error))
-        if tunnel_s and not poll.answers:  # it may have exited since we saw it, as at a run's end
+        if tunnel_wait_s and not poll.answers:
+            # The syncer may have exited since its place was polled, as it does at a run's end.
             run.find([])
             return self._ask_syncer()
         return poll
@@ -79,30 +88,31 @@ class RunMonitor:
 
 @contextmanager
 def monitoring(folder: RunFolder) -> Iterator[RunMonitor]:
-    """Reach a run as `atoll up` does."""
+    """Yield a monitor for the run in `folder`, and close its connections afterwards."""
     with found_run(invite_at(folder.root).run, folder, [], "") as run, ExitStack() as stack:
         yield RunMonitor(run, stack)
 
 
 @dataclass(frozen=True)
 class Overview:
-    """A line of `atoll ls`."""
+    """One run's line in the output of `atoll ls`."""
 
     name: str
     folder: Path
     state: str
-    """The run's health, or "off" if it isn't over, and nothing of it is running."""
+    """The run's health, or "off" if the run is unfinished but nothing of it is running."""
     status: Status
-    """The newest one that can be had. It may be empty."""
+    """The newest status that is available. It may be empty."""
     running: list[str]
+    """The names of the sites that are running or queued, and "syncer" if it is."""
     unreachable: dict[str, str]
     """The places that didn't answer, and why."""
 
 
 def overview_of(folder: RunFolder) -> Overview:
-    """Ask the run's places and its syncer."""
+    """Poll the run in `folder` once, and sum it up."""
     if not folder.places.exists():
-        return _started_by_hand(folder)
+        return _overview_of_manual_run(folder)
     with monitoring(folder) as monitor:
         status, run = monitor.poll().status, monitor.run
     running = [name for name, state in run.states().items() if state.is_active]
@@ -112,7 +122,8 @@ def overview_of(folder: RunFolder) -> Overview:
     return Overview(run.name, folder.root, state, status, running, run.left)
 
 
-def _started_by_hand(folder: RunFolder) -> Overview:
+def _overview_of_manual_run(folder: RunFolder) -> Overview:
+    """Sum up a run that wasn't started by `atoll up`. Only its syncer knows its sites."""
     invite, blobs = invite_at(folder.root), folder.blobs()
     poll = Poll({}, "another run's syncer has its address")
     with suppress(RefusedHereError):

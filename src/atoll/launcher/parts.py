@@ -1,7 +1,18 @@
-"""From a run file to the parts of a run: where the syncer goes, and how each site reaches it.
+"""Turns a run file into the run's *parts*: the syncer and the sites, each ready to be started.
 
-A site reaches the syncer through the run's store, if there is one. Otherwise it uses the address in
-[syncer], or else whatever the syncer's engine offers, such as an SSH tunnel.
+`atoll up` builds them in steps (`request.py`, `preparation.py`):
+
+    syncer_table       completes the syncer's table in the run file, for the place chosen for it
+    bare_parts         builds a `Part` from each table: its command, environment and so on
+    routes_to_syncer   chooses how each site connects to the syncer
+    with_keys          adds the invites and keys
+
+A site reaches the syncer through the run's *store* (a bucket or shared folder), if there is one.
+Otherwise it uses the address in [syncer], or else whatever the syncer's engine offers, such as an
+SSH tunnel.
+
+A *place* (`on` in the code) is a machine or cluster, such as "ssh://me@box", and an *engine*
+accesses it. `Places`, `in_parallel` and `naming_errors` help the whole launcher to call engines.
 """
 
 from __future__ import annotations
@@ -15,8 +26,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-import msgspec
 import tomli_w
+from msgspec import structs
 
 from atoll.common.protocol.addresses import Address, is_loopback, parse_address
 from atoll.common.protocol.invite import Invite, invite_in, read_invite, text_of, write_invite
@@ -37,14 +48,14 @@ from atoll.launcher.node.tunnel import new_key, public_key
 from atoll.syncer.settings import SyncerSettings
 from atoll.threads import thread_pool
 
-NUM_CALLS = 8
-"""How many engines are called at once. An SSH server turns away more than ten logins."""
+MAX_PARALLEL_CALLS = 8
+"""How many engines are called in parallel. An SSH server refuses more than ten logins at once."""
 T = TypeVar("T")
 R = TypeVar("R")
 
 
 class Places:
-    """The engines of a run, by place. Each is made when it is first needed."""
+    """The engines of a run, by place. Each is created when it is first needed."""
 
     def __init__(self, run: str, folder: RunFolder) -> None:
         self._run, self._folder = run, folder
@@ -56,45 +67,50 @@ class Places:
         return self._engines[on]
 
     def close(self) -> None:
-        """Close them all."""
+        """Close the connections of all engines."""
         for engine in self._engines.values():
             engine.close()
 
 
 def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Call a function for all items in threads. An error is raised once all calls are over."""
-    with thread_pool("engine", NUM_CALLS) as threads:
+    """Map `function` over `items` in threads. An error is only raised once all calls are over."""
+    with thread_pool("engine", MAX_PARALLEL_CALLS) as threads:
         calls = [threads.submit(function, item) for item in items]
     return [call.result() for call in calls]
 
 
 @contextmanager
-def about(names: str, on: str) -> Iterator[None]:
-    """Make the errors in this context name the site."""
+def naming_errors(names: str, on: str) -> Iterator[None]:
+    """Add the parts' names and their place to any EngineError that is raised in this context."""
     try:
         yield
     except EngineError as error:
         raise PartError(names, on, error) from error
 
 
-def hosts_for_syncer(file: SitesFile, places: Places) -> list[SiteTable]:
-    """The sites with which the syncer may go, the best first."""
-    # This machine comes last, as it may be switched off.
+def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
+    """The sites at whose places the syncer may run, the best first."""
+    # Avoid spot machines, then the user's machine, which may be switched off. Prefer a place that
+    # every site can reach through SSH.
     hosts = [site for site in file.sites if file.launch.at or not site.spot] or list(file.sites)
     hosts.sort(key=lambda site: (site.spot, site.on == HERE, not places[site.on].takes_tunnels))
     return hosts
 
 
-def _host_at(on: str, file: SitesFile, places: Places) -> SiteTable | None:
-    hosts = hosts_for_syncer(file, places)
+def _host_site(on: str, file: SitesFile, places: Places) -> SiteTable | None:
+    """The site whose environment a syncer at the place `on` shares, if there is one."""
+    hosts = syncer_candidates(file, places)
     return next((site for site in hosts if places[site.on].syncer_on == on), None)
 
 
 def syncer_table(file: SitesFile, places: Places, on: str) -> SiteTable:
-    """The table of a syncer at this place. Raises SettingsError."""
-    table, host = replace(file.syncer, on=on), _host_at(on, file, places)
+    """The run file's [syncer] table, completed for the place `on`.
+
+    Raises SettingsError if the run has no store, and the syncer's disk might not last.
+    """
+    table, host = replace(file.syncer, on=on), _host_site(on, file, places)
     if host:
-        # It needs Atoll installed in the same way as that site.
+        # The syncer uses that site's environment, unless [syncer] has settings of its own.
         setup = host.setup if table.setup == file.launch.setup else table.setup
         image = host.image if table.image == file.launch.image else table.image
         table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
@@ -108,73 +124,89 @@ def syncer_table(file: SitesFile, places: Places, on: str) -> SiteTable:
     return table
 
 
-def set_up_as_before(syncer: Part, engine: Engine) -> Part:
-    """For a syncer that stays where the site was whose environment it uses."""
+def with_earlier_setup(syncer: Part, engine: Engine) -> Part:
+    """Give a syncer the setup command, folder and Python that it was last started with.
+
+    This is for a syncer that stays on a machine whose site was removed from the run file. It had
+    borrowed that site's environment.
+    """
     before = engine.read_syncer()
     if before is None or not (syncer.brought and before.brought):
         return syncer
     table = replace(syncer.table, setup=before.table.setup, folder=before.table.folder)
-    return _with(syncer, table=table, brought=_with(syncer.brought, trainer=before.brought.trainer))
+    return structs.replace(
+        syncer, table=table, brought=structs.replace(syncer.brought, trainer=before.brought.trainer)
+    )
 
 
 def prices_of(file: SitesFile, places: Places) -> dict[str, object]:
-    """The settings with which the syncer counts what the machines cost."""
+    """The [service] settings with which the syncer computes what the run costs.
+
+    A machine that is always paid for counts for the whole run. Any other site only counts while it
+    takes part.
+    """
     prices = {site.name: site.price_per_hour for site in file.sites if site.price_per_hour}
-    always = {
+    machine_prices = {
         site.name: prices.pop(site.name)
         for site in file.sites
         if site.name in prices and places[site.on].is_always_paid
     }
-    total = file.syncer.price_per_hour + sum(always.values())
-    return {"price_per_hour": total, "machine_prices": always, "site_prices": prices}
+    total = file.syncer.price_per_hour + sum(machine_prices.values())
+    return {"price_per_hour": total, "machine_prices": machine_prices, "site_prices": prices}
 
 
 def bare_parts(
     file: SitesFile, syncer: SiteTable, run: SyncerSettings, places: Places
 ) -> list[Part]:
-    """The syncer and the sites, still without invites and secrets. Raises SettingsError."""
-    parts = []
-    for table in (syncer, *file.sites):
-        engine = places[table.on]
-        for key in ("folder", "options"):
-            if getattr(table, key) and key not in engine.supported_keys:
-                raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
-        is_here, env = table.on == HERE, dict(table.env)
-        if table in file.sites[1:]:
-            env[KEEPS_OFF_HUB] = "1"
-        if file.launch.wait_for_optimizer:
-            env[WAIT_FOR_OPTIMIZER] = "1"
-        command, marks = divided("" if table is syncer else table.command, run.protocol.M)
-        if marks != NO_PLACEHOLDERS:
-            command, env[MARKS] = shlex.join(shlex.split(command)), marks.to_text()
-        atoll = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
-        trainer = (_host_at(table.on, file, places) if table is syncer else table) or SiteTable()
-        brought = (
-            brought_for(trainer.command, is_bucket(file.launch.at)) if engine.has_shell else None
-        )
-        table = replace(
-            table,
-            command=shlex.join([*atoll, "syncer"]) if table is syncer else command,
-            nodes=max(table.nodes, engine.num_machines),
-            image=table.image if "image" in engine.supported_keys else "",
-            folder=str(engine.folder.root.absolute()) if is_here else table.folder,
-            env=env,
-            price_per_hour=0.0,  # a new price shouldn't restart a site
-        )
-        part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
-        part = _with(part, port=run.service.port, atoll=atoll, brought=brought)
-        program, *words = shlex.split(part.table.command) or [""]
-        if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
-            raise SettingsError(
-                f"{table.name} has {table.nodes} nodes, which would each train alone: start the "
-                "script with `torchrun` instead of `python`. It needs no options"
-            )
-        parts.append(part)
-    return parts
+    """The syncer followed by the sites, still without invites and secrets. Raises SettingsError."""
+    syncer_part = _bare_part(file, syncer, run, places, is_syncer=True)
+    sites = [_bare_part(file, site, run, places, is_syncer=False) for site in file.sites]
+    return [syncer_part, *sites]
 
 
-def secrets_of(file: SitesFile) -> dict[str, str]:
-    """The values of the secrets. Raises SettingsError if this machine lacks one."""
+def _bare_part(
+    file: SitesFile, table: SiteTable, run: SyncerSettings, places: Places, is_syncer: bool
+) -> Part:
+    """Build one part from its table in the run file. Raises SettingsError."""
+    engine = places[table.on]
+    for key in ("folder", "options"):
+        if getattr(table, key) and key not in engine.supported_keys:
+            raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
+    is_here, env = table.on == HERE, dict(table.env)
+    if table in file.sites[1:]:  # only the first site may push to the Hugging Face Hub
+        env[KEEPS_OFF_HUB] = "1"
+    if file.launch.wait_for_optimizer:
+        env[WAIT_FOR_OPTIMIZER] = "1"
+    # Fill in placeholders such as {batch:8}, which is divided among the M sites.
+    command, placeholders = divided("" if is_syncer else table.command, run.protocol.M)
+    if placeholders != NO_PLACEHOLDERS:
+        command, env[MARKS] = shlex.join(shlex.split(command)), placeholders.to_text()
+    atoll = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
+    # The syncer borrows the Python of a site on its machine, if there is one.
+    trainer = (_host_site(table.on, file, places) if is_syncer else table) or SiteTable()
+    brought = brought_for(trainer.command, is_bucket(file.launch.at)) if engine.has_shell else None
+    table = replace(
+        table,
+        command=shlex.join([*atoll, "syncer"]) if is_syncer else command,
+        nodes=max(table.nodes, engine.num_machines),
+        image=table.image if "image" in engine.supported_keys else "",
+        folder=str(engine.folder.root.absolute()) if is_here else table.folder,
+        env=env,
+        price_per_hour=0.0,  # a new price shouldn't restart a site
+    )
+    part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
+    part = structs.replace(part, port=run.service.port, atoll=atoll, brought=brought)
+    program, *words = shlex.split(part.table.command) or [""]
+    if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
+        raise SettingsError(
+            f"{table.name} has {table.nodes} nodes, which would each train alone: start the "
+            "script with `torchrun` instead of `python`. It needs no options"
+        )
+    return part
+
+
+def read_secrets(file: SitesFile) -> dict[str, str]:
+    """Read the run's secrets from the environment. Raises SettingsError if one is unset."""
     for name in file.launch.secrets:
         if not os.environ.get(name):
             raise SettingsError(
@@ -183,40 +215,62 @@ def secrets_of(file: SitesFile) -> dict[str, str]:
     return {name: os.environ[name] for name in file.launch.secrets}
 
 
-def ways_of(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]:
-    """How each site reaches the syncer, which is the first part. Empty if the run has a store."""
+def routes_to_syncer(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]:
+    """How each site reaches the syncer, which is `parts[0]`. Empty if the run has a store."""
     syncer, *sites = parts
     if syncer.has_store:
         return {}
-    ways: dict[str, Address | SshTunnel] = {}
+    routes: dict[str, Address | SshTunnel] = {}
     for part in sites:
         if syncer.table.address and part.table.on != syncer.table.on:
-            ways[part.name] = parse_address(syncer.table.address)
+            routes[part.name] = parse_address(syncer.table.address)
             continue
-        with about(part.name, part.table.on):
-            ways[part.name] = places[syncer.table.on].route_to_syncer(
+        with naming_errors(part.name, part.table.on):
+            routes[part.name] = places[syncer.table.on].route_to_syncer(
                 syncer.port, places[part.table.on]
             )
-    return ways
+    return routes
 
 
 def with_keys(
-    parts: list[Part], ways: dict[str, Address | SshTunnel], engine: Engine
+    parts: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
 ) -> list[Part]:
-    """Give each site an invite of its own, and the syncer its keys. `engine` is the syncer's."""
-    syncer, folder = parts[0], engine.folder
+    """Give each site its own invite and route, and the syncer the run's keys and settings.
+
+    The syncer is `parts[0]`, and `engine` is the syncer's engine.
+    """
+    syncer, *sites = parts
+    folder = engine.folder
     invite = read_invite(folder.invite)
-    key = ""
+    tunnel_key = ""
     if engine.takes_tunnels and not syncer.has_store:
         if not folder.tunnel_key.exists():
             write_private(folder.tunnel_key, new_key().encode())
-        key = folder.tunnel_key.read_text()
+        tunnel_key = folder.tunnel_key.read_text()
+    host = _listening_host(syncer, routes, engine)
+    keyed = [_syncer_with_keys(syncer, folder, host, tunnel_key)]
+    for site in sites:
+        route = routes.get(site.name)
+        site_invite = replace(invite, pass_=_own_invite(folder, site.name).pass_)
+        if isinstance(route, Address):
+            site_invite = replace(site_invite, addresses=(route,))
+        tunnel = structs.replace(route, key=tunnel_key) if isinstance(route, SshTunnel) else None
+        keyed.append(structs.replace(site, invite=text_of(site_invite).decode(), tunnel=tunnel))
+    return [structs.replace(part, run_id=invite.run_id) for part in keyed]
+
+
+def _listening_host(syncer: Part, routes: dict[str, Address | SshTunnel], engine: Engine) -> str:
+    """The interface that the syncer listens on: loopback, unless sites connect directly."""
     is_in_cluster = not (engine.on == HERE or engine.takes_tunnels)
-    has_callers = any(
-        isinstance(way, Address) and not is_loopback(way.host) for way in ways.values()
+    has_remote_callers = any(
+        isinstance(route, Address) and not is_loopback(route.host) for route in routes.values()
     )
-    is_open = bool(syncer.table.address) or is_in_cluster or has_callers
-    host = "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
+    is_open = bool(syncer.table.address) or is_in_cluster or has_remote_callers
+    return "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
+
+
+def _syncer_with_keys(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:
+    """Add the run's keys and settings to the syncer, and the public key of the sites' tunnels."""
     keys = (folder.invite, folder.secret, folder.certificate, folder.certificate_key)
     paths = (*keys, folder.earlier_account)
     files = {
@@ -224,32 +278,23 @@ def with_keys(
     }
     run = read_run_file(folder.resolved).with_table("service", host=host)
     settings = tomli_w.dumps(to_plain(run))
-    lent = public_key(key) if key and not syncer.table.address else ""
-    found = [_with(syncer, public_key=lent, settings=settings, files=files)]
-    for part in parts[1:]:
-        own, way = replace(invite, pass_=_own_invite(folder, part.name).pass_), ways.get(part.name)
-        if isinstance(way, Address):
-            own = replace(own, addresses=(way,))
-        tunnel = msgspec.structs.replace(way, key=key) if isinstance(way, SshTunnel) else None
-        found.append(_with(part, invite=text_of(own).decode(), tunnel=tunnel))
-    return [_with(part, run_id=invite.run_id) for part in found]
+    authorized = public_key(tunnel_key) if tunnel_key and not syncer.table.address else ""
+    return structs.replace(syncer, public_key=authorized, settings=settings, files=files)
 
 
-def relayed(part: Part, port: int) -> Part:
-    """A site that reaches the syncer through the relay, at this port of its own machine."""
+def with_relay(part: Part, port: int) -> Part:
+    """Change a site to reach the syncer through the relay (`relay.py`), at this local port."""
     invite = replace(
         invite_in(part.invite.encode(), Path(part.name)), addresses=(Address(LOOPBACK, port),)
     )
-    return _with(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
+    return structs.replace(part, invite=text_of(invite).decode(), tunnel=None, is_relayed=True)
 
 
 def _own_invite(folder: RunFolder, name: str) -> Invite:
+    """The invite that is only valid for the site `name`. It is created on first use."""
     path = folder.own_invite(name)
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         invite = read_invite(folder.invite)
         write_invite(path, invite.with_pass(folder.own_secret(), name, Role.TRUSTED))
     return read_invite(path)
-
-
-_with = msgspec.structs.replace

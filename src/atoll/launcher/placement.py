@@ -1,15 +1,25 @@
-"""The command line says which machines the user has now. This finds out what that means for a run.
+"""Decides where a run's parts go when the user repeats `atoll up` with other machines.
 
-    a place that         and                    so
-    is on the command    doesn't answer         nothing happens: it may be a typo
-    is new               has a left-off part    it is that machine, at a new address
-    is left off          answers                its site is removed, and its files are fetched
-    is left off          doesn't answer         it is gone, and nothing waits for it
+A *part* is the syncer or a site, and its *place* (`on` in the code) is a machine or cluster, such
+as "ssh://me@box". The command names the places that the user has now. A place that the run used
+before, but that the command no longer names, is *left off*. `PlaceSurvey` polls all these places,
+and draws these conclusions:
 
-The syncer moves if its place is left off, unless that place answers and has the run's only log.
+    a place that    and                    so
+    is named        doesn't answer         nothing is given up: the name may have a typo
+    is new          has a left-off part    it is the same machine, at a new address
+    is left off     answers                its site is removed, and its files are fetched
+    is left off     doesn't answer         it is gone, and nothing waits for it
 
-The run's folder remembers the places that were left off. They keep their names, and if one answers
-again, the next `up` or `down` clears it.
+The syncer moves if its place is left off, unless that place answers and has the only copy of the
+run's *log* (the syncer's state, including the model).
+
+For example, a run has the syncer and site a on machine A, and site b on B. The user repeats
+`atoll up` with B and C. If A answers, site a is removed, but the syncer stays on A. If A doesn't
+answer, the syncer moves to B or C, and without a bucket the run needs a rescue (`rescue.py`).
+
+The run's folder remembers the left-off parts. Their names aren't reused for other places, and if
+such a place answers again, the next `atoll up` or `atoll down` cleans it up.
 """
 
 from __future__ import annotations
@@ -32,63 +42,76 @@ from atoll.launcher.engines import Engine
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.node.part import PartState, syncers_store
 from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
-from atoll.launcher.parts import Places, hosts_for_syncer, in_parallel
+from atoll.launcher.parts import Places, in_parallel, syncer_candidates
 
 
 class LeftOff(msgspec.Struct, frozen=True):
-    """A part whose place the user has left off the command."""
+    """A part whose place the user no longer names. Stored in the run's folder."""
 
     name: str
     on: str
     is_removed: bool = False
+    """Whether the part has been stopped and removed from its place."""
 
 
 class Placement(NamedTuple):
-    """Where the syncer goes."""
+    """The place chosen for the syncer."""
 
     on: str
     why_lost: str = ""
-    """Why the run's log can't be had, if the run can only go on from a site's copy."""
+    """Why the run's log is unavailable, so that the run needs a rescue; empty if it is fine."""
 
 
 def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
-    """The name and the place of each part that `up` may have started."""
+    """The name and the place of each part that `atoll up` may have started."""
     if not folder.places.exists():
         return []
     return [(name, on) for name, on in json.loads(folder.places.read_text(encoding="utf-8"))]
 
 
 def left_off_in(folder: RunFolder) -> list[LeftOff]:
-    """The parts that the run no longer has."""
+    """The left-off parts that the run's folder remembers."""
     if not folder.left_off.exists():
         return []
     return msgspec.json.decode(folder.left_off.read_bytes(), type=list[LeftOff])
 
 
 def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
-    """Whether the syncer has run, and this place's disk doesn't have its log."""
+    """Whether the syncer has run before, but the disk at the engine's place lacks the run's log.
+
+    `has_syncer_part` says whether the place still knows the syncer. It decides if the engine can't
+    list files.
+    """
     folder = engine.folder
     if not folder.has_run.exists():
         return False
     if engine.on == HERE:
         return not has_begun(folder.blobs())
     nodes = engine.files(SYNCER)
-    if not nodes:  # we can't look at its disk
+    if not nodes:  # this engine can't list the syncer's files
         return not has_syncer_part
     return not nodes[0].has_files_in(syncers_store(engine.run, folder.run_id) / LOG)
 
 
 class PlaceSurvey:
-    """What places have of a run. Each is asked once."""
+    """Polls places for a run's parts, and compares the answers with the run's records.
+
+    Each place is polled only once, unless `ask_again` is called.
+    """
 
     def __init__(self, places: Places, folder: RunFolder) -> None:
         self._places, self._folder = places, folder
         self.recorded, self.left_off = recorded_places(folder), left_off_in(folder)
         self.found: dict[str, dict[str, PartState]] = {}
+        """For each place that has answered, the state of each part there, by name."""
         self.silent: dict[str, EngineError] = {}
+        """The error of each place that didn't answer."""
 
     def ask(self, places: Iterable[str]) -> None:
-        """Ask these places at once, because each one that is gone takes seconds."""
+        """Poll those of these places that haven't been polled yet.
+
+        This is done in parallel, because a machine that is gone takes seconds to time out.
+        """
 
         def ask_one(on: str) -> None:
             try:
@@ -101,23 +124,23 @@ class PlaceSurvey:
         )
 
     def ask_all(self, file: SitesFile) -> None:
-        """Ask the file's places, and those where the run may still have parts."""
+        """Poll the run file's places, and those where the run may still have parts."""
         earlier = [part.on for part in self.left_off if not part.is_removed]
         self.ask([*self.named_in(file), *(on for _, on in self.recorded), *earlier])
 
     def ask_again(self) -> None:
-        """Ask the places that have answered, because their parts have changed."""
+        """Poll the places that have answered once more, after their parts have changed."""
         places, self.found = list(self.found), {}
         self.ask(places)
 
     def own_part(self, name: str, on: str) -> PartState | None:
-        """The state of this run's part, if the place has answered, and has its folder."""
+        """A part's state at a place, if the part was found there and belongs to this run."""
         state = self.found.get(on, {}).get(name)
         is_own = state is not None and state.stamp.partition("-")[0] in self._folder.run_ids
         return state if is_own else None
 
     def _has_moved(self, name: str, old: str, new: str) -> bool:
-        """Whether a new place is an old one at another address, or at least has its disk."""
+        """Whether the part `name` is now at `new`: the machine or its disk has a new address."""
         self.ask([new])
         now = self.own_part(name, new)
         if now is None:
@@ -129,29 +152,37 @@ class PlaceSurvey:
     # ------------------------------------------------------------ names
 
     def names_for(self, sites: Sequence[tuple[str, str]]) -> list[str]:
-        """A name for each site of a command line, which gives its place and its own words."""
+        """Choose a name for each site on a command line, given as its place and its own arguments.
+
+        A site that the run already knows keeps its name, so that it keeps its files and its invite.
+        """
         earlier = [*self.recorded, *((part.name, part.on) for part in reversed(self.left_off))]
-        free: dict[str, str] = {}
+        unclaimed: dict[str, str] = {}
         for name, on in earlier:
             if name != SYNCER:
-                free.setdefault(name, on)
-        taken, words = {SYNCER, *free}, self._last_words()
+                unclaimed.setdefault(name, on)
+        taken, last_args = {SYNCER, *unclaimed}, self._last_args()
+        # In this order, a site inherits the name of an earlier site with the same place and
+        # arguments, with the same place, or on the same machine at another address.
         rules: list[Callable[[str, str, str], bool]] = [
-            lambda name, on, args: free[name] == on and words.get(name) == args,
-            lambda name, on, _: free[name] == on,
-            lambda name, on, _: self._is_new(on) and self._has_moved(name, free[name], on),
+            lambda name, on, args: unclaimed[name] == on and last_args.get(name) == args,
+            lambda name, on, _: unclaimed[name] == on,
+            lambda name, on, _: self._is_new(on) and self._has_moved(name, unclaimed[name], on),
         ]
         names: dict[int, str] = {}
         for fits in rules:
             for number, (on, args) in enumerate(sites):
                 if number not in names:
-                    found = next((name for name in free if fits(name, on, args)), None)
+                    found = next((name for name in unclaimed if fits(name, on, args)), None)
                     if found is not None:
                         names[number] = found
-                        del free[found]
+                        del unclaimed[found]
+        # The others are named after their places: box, box-2, and so on.
         for number, (on, _) in enumerate(sites):
             if number not in names:
-                numbered = (_name_for(on) + (f"-{nth}" if nth > 1 else "") for nth in count(1))
+                numbered = (
+                    _name_for_place(on) + (f"-{nth}" if nth > 1 else "") for nth in count(1)
+                )
                 names[number] = next(name for name in numbered if name not in taken)
                 taken.add(names[number])
         return [names[number] for number in range(len(sites))]
@@ -159,8 +190,8 @@ class PlaceSurvey:
     def _is_new(self, on: str) -> bool:
         return all(on != known for _, known in self.recorded)
 
-    def _last_words(self) -> dict[str, str]:
-        """They tell sites at one place apart."""
+    def _last_args(self) -> dict[str, str]:
+        """Each site's own arguments in the last run file. They distinguish sites at one place."""
         if not (self._folder.invite.exists() and self._folder.run_file.exists()):
             return {}
         try:
@@ -172,17 +203,22 @@ class PlaceSurvey:
     # ------------------------------------------------------------ the syncer
 
     def place_syncer(self, file: SitesFile) -> Placement:
-        """Call `ask_all` first. Raises SettingsError."""
+        """Choose the syncer's place, and find out whether the run's log is lost.
+
+        Call `ask_all` first. Raises SettingsError if the run file would move the syncer away from
+        the log.
+        """
         old, chosen = dict(self.recorded).get(SYNCER, ""), file.syncer.on
         named = self.named_in(file)
-        if file.launch.at:
+        if file.launch.at:  # the log is in a store, so the syncer can run anywhere
             return Placement(chosen or (old if old in named else self._best_host(file)))
         folder = self._folder
         if not old and folder.resolved.exists() and has_begun(folder.blobs()):
-            old = HERE  # it was started by hand
-        if not old or not (folder.has_run.exists() or old in (*named, *self.found)):
+            old = HERE  # the syncer was started manually
+        may_have_log = old and (folder.has_run.exists() or old in (*named, *self.found))
+        if not may_have_log:
             return Placement(chosen or self._best_host(file))
-        if old not in named:
+        if old not in named:  # the same machine may be named with a new address
             moved = (on for on in named if self._has_moved(SYNCER, old, on))
             old = next(moved, old)
         if old in self.silent and old not in named:
@@ -198,13 +234,13 @@ class PlaceSurvey:
         return Placement(old)
 
     def named_in(self, file: SitesFile) -> list[str]:
-        """A file's places, with the machines on which they would have a syncer."""
+        """The places in a run file, and for each the place where a syncer beside it would run."""
         places = [table.on for table in (file.syncer, *file.sites) if table.on]
         return [*dict.fromkeys([*places, *(self._places[on].syncer_on for on in places)])]
 
     def _best_host(self, file: SitesFile) -> str:
-        """Of the places that suit the syncer, the first one that the most sites can reach."""
-        hosts = [self._places[site.on].syncer_on for site in hosts_for_syncer(file, self._places)]
+        """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
+        hosts = [self._places[site.on].syncer_on for site in syncer_candidates(file, self._places)]
         hosts = [on for on in dict.fromkeys(hosts) if on in self.found] or hosts
         with_ssh = [on for on in hosts if on in self.found and self._places[on].takes_tunnels]
         if file.launch.at or len(with_ssh) < 2:
@@ -220,32 +256,41 @@ class PlaceSurvey:
     # ------------------------------------------------------------ what is left off
 
     def give_up_silent(self, file: SitesFile) -> None:
-        """From now on, no command fails because a place that this file lacks doesn't answer."""
+        """Record as left off the parts whose places didn't answer and aren't in `file`.
+
+        From then on, no command fails because these places don't answer.
+        """
         named = self.named_in(file)
         gone = [(name, on) for name, on in self.recorded if on in self.silent and on not in named]
         self._save_left_off([*self.left_off, *(LeftOff(name, on) for name, on in gone)])
 
-    def record(self, wanted: Collection[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Make these the run's parts. Returns the earlier ones that don't answer."""
-        places = dict(wanted)
+    def record(self, parts: Collection[tuple[str, str]]) -> list[tuple[str, str]]:
+        """Save `parts` (names and places) as the run's parts, and the previous others as left off.
+
+        Returns the newly left-off parts whose places didn't answer.
+        """
+        new_places = dict(parts)
+
+        def has_new_address(name: str, on: str) -> bool:
+            return on in self.silent and self.own_part(name, new_places.get(name, "")) is not None
+
         dropped = [
             (name, on)
             for name, on in self.recorded
-            if (name, on) not in wanted
-            and not (on in self.silent and self.own_part(name, places.get(name, "")))  # has moved
+            if (name, on) not in parts and not has_new_address(name, on)
         ]
-        older = [part for part in self.left_off if (part.name, part.on) not in (*wanted, *dropped)]
+        older = [part for part in self.left_off if (part.name, part.on) not in (*parts, *dropped)]
         left_off = [*older, *(LeftOff(name, on) for name, on in dropped)]
-        self._save_left_off([self._where_it_is(part, wanted) for part in left_off])
-        self.recorded = list(wanted)
+        self._save_left_off([self._at_current_place(part, parts) for part in left_off])
+        self.recorded = list(parts)
         write_whole(self._folder.places, json.dumps(self.recorded))
         return [(name, on) for name, on in dropped if on in self.silent]
 
-    def _where_it_is(self, part: LeftOff, wanted: Collection[tuple[str, str]]) -> LeftOff:
-        """Its machine may have come back at another address."""
+    def _at_current_place(self, part: LeftOff, parts: Collection[tuple[str, str]]) -> LeftOff:
+        """Update a left-off part's place, if its machine has come back at another address."""
         if part.on in self.silent and not part.is_removed:
             for on in self.found:
-                if self.own_part(part.name, on) and (part.name, on) not in wanted:
+                if self.own_part(part.name, on) and (part.name, on) not in parts:
                     return LeftOff(part.name, on)
         return part
 
@@ -260,15 +305,18 @@ class PlaceSurvey:
         return [part for part in parts if (part.name, part.on) not in self.recorded]
 
     def remove(self, part: LeftOff, output: OutputFolder | None) -> list[str]:
-        """Stop a part that was left off, fetch its files into `output`, and remove it. Returns
-        where files are left. Raises EngineError.
+        """Stop a left-off part, fetch its files into `output` unless that is None, and remove it.
+
+        Returns a sentence for each folder in which files remain. Raises EngineError.
         """
         engine, sentences = self._places[part.on], []
         state = self.own_part(part.name, part.on)
         if state is not None:
             engine.stop(part.name)
             successor = self.own_part(part.name, dict(self.recorded).get(part.name, ""))
-            if successor is None or successor.stamp != state.stamp:  # they may share a folder
+            # If the part's new place shows the same files, the two places share a disk.
+            shares_folder = successor is not None and successor.stamp == state.stamp
+            if not shares_folder:
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
                 if output and nodes:
                     output.fetch([nodes])
@@ -278,8 +326,8 @@ class PlaceSurvey:
         return sentences
 
 
-def _name_for(place: str) -> str:
-    """A site is named after its machine, cluster or cloud: "box" for ssh://me@box.lab.org:22."""
+def _name_for_place(place: str) -> str:
+    """Name a site after its machine, cluster or cloud: "box" for ssh://me@box.lab.org:22."""
     kind, _, target = place.partition("://")
     first_login = target.partition("/")[0].partition(",")[0]
     host = first_login.rpartition("@")[2].partition(":")[0]

@@ -1,13 +1,17 @@
-"""What `atoll up` does before it starts a part. Each step is safe to repeat.
+"""Everything that `atoll up` does before it starts a part (the syncer or a site).
 
-    make_parts        see what each place has (`placement.py`), and whether it has room. If the log
-                      is lost and the user agrees, fetch a site's copy (`rescue.py`)
-    write_folder      the run's keys and settings, on this machine
-    prepare           copy the working folder and Atoll, and run the setup
-    remove_left_off   the parts whose places the command no longer has
-    connect           see that each site reaches the syncer, if need be with `relay.py`
+`up.py` calls these methods of `Preparation` in order. Each is safe to repeat.
 
-A problem at one place doesn't hide those at the others: they are raised together.
+    make_parts        poll each place (machine or cluster), choose the syncer's (`placement.py`),
+                      and check that the parts can run there. If the syncer's state is lost and the
+                      user agrees, fetch a site's copy of the model (`rescue.py`)
+    write_folder      write the run's keys and settings on this machine
+    prepare           upload the working folder and Atoll, and run the setup command
+    remove_left_off   remove the parts that the user has *left off*: those no longer in the command
+    connect           check that each site reaches the syncer, if necessary through `relay.py`
+
+Errors at different places are collected and raised together, so that the user can fix them all at
+once.
 """
 
 from __future__ import annotations
@@ -20,14 +24,22 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 
 from atoll.common.protocol.site import MARKS, PROBE_FAILED
-from atoll.launcher import parts as making
 from atoll.launcher.config.sites import HERE, SYNCER
 from atoll.launcher.core import LaunchCore
 from atoll.launcher.engines.calls import EngineError, PartError, SeveralErrors
 from atoll.launcher.log_excerpts import crash_excerpt
 from atoll.launcher.node.part import Part
 from atoll.launcher.outputs import OutputFolder
-from atoll.launcher.parts import Places, about, in_parallel
+from atoll.launcher.parts import (
+    Places,
+    in_parallel,
+    naming_errors,
+    read_secrets,
+    routes_to_syncer,
+    with_earlier_setup,
+    with_keys,
+    with_relay,
+)
 from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.relay import end_relay, saved_relay, set_relay, start_relay
 from atoll.launcher.request import LaunchRequest
@@ -43,13 +55,16 @@ RELAYED = (
 
 
 class Announcer(Protocol):
-    """Shows a sentence about a part or the run, and what it has printed."""
+    """Shows a message about a part or the run, with output below it (`Launch.say`)."""
 
     def __call__(self, name: str, what: str, output: str = "") -> None: ...
 
 
 class Preparation:
-    """Fills in the parts and the states of `core`. Its slow methods yield what they are doing."""
+    """Prepares the parts of one `atoll up`, and reports them and their states to `core`.
+
+    The slow methods are generators, which yield a description of the current step for the display.
+    """
 
     _survey: PlaceSurvey
     _settings: SyncerSettings
@@ -59,17 +74,22 @@ class Preparation:
     ) -> None:
         self._request, self._places, self._core, self._say = request, places, core, say
         self._run, self._folder = request.file.name, request.folder
-        self._work: bytes | None = None
+        self._packed_folder: bytes | None = None
         self._problems: list[PartError] = []
+        """The errors collected so far, which `_raise_problems` raises."""
         self._have_places_changed = False
         self.prepared: list[Part] = []
+        """The parts whose files this command has begun to upload. A rollback removes them."""
 
     # ------------------------------------------------------------ the parts
 
     def make_parts(self) -> Iterator[str]:
-        """Make the parts for the machines that the user has now, and check their places."""
+        """Build the parts for the machines that the user has named, and check their places.
+
+        Raises LogLostError if the syncer's state is lost, and the user hasn't agreed to a rescue.
+        """
         request, folder = self._request, self._folder
-        if folder.run_id in folder.earlier_ids:  # a move was interrupted
+        if folder.run_id in folder.earlier_ids:  # a rescue was interrupted: finish it
             folder.give_up_id()
         request.check_folder()
         yield "checking the sites"
@@ -77,7 +97,7 @@ class Preparation:
         survey.ask_all(request.file)
         on, why_lost = survey.place_syncer(request.file)
         self._make_and_check(on)
-        # For a new run, the other machines are set up even so, to find all problems at once.
+        # A new run goes on to set up the other machines, to report all problems at once.
         if not self._core.is_new or SYNCER not in self._core.parts:
             self._raise_problems()
         if why_lost:
@@ -89,39 +109,41 @@ class Preparation:
             survey.ask_again()
             self._make_and_check(on)
             self._raise_problems()
-        self._say_plan(on)
+        self._announce(on)
 
     def _make_and_check(self, syncer_on: str) -> None:
-        """Parts whose places have a problem are left out."""
+        """Build the parts and hand them to the core, without those whose places fail the check."""
         request, core = self._request, self._core
         self._settings, parts = request.settings_and_parts(self._places, syncer_on)
         if self._is_left_off(syncer_on):
-            parts[0] = making.set_up_as_before(parts[0], self._places[syncer_on])
-        revoked, secrets = request.revoked_sites(), making.secrets_of(request.file)
+            parts[0] = with_earlier_setup(parts[0], self._places[syncer_on])
+        revoked, secrets = request.revoked_sites(), read_secrets(request.file)
         digest = request.experiment.digest if request.experiment else ""
         for part in parts:
-            of_sites = {} if part.is_syncer else {"experiment": digest, "continues": core.continues}
-            core.parts[part.name] = replace(part, secrets=secrets, **of_sites)
+            site_fields = (
+                {} if part.is_syncer else {"experiment": digest, "continues": core.continues}
+            )
+            core.put_parts([replace(part, secrets=secrets, **site_fields)])
+        core.drop_parts(revoked)
         for name in revoked:
-            del core.parts[name]
             self._say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
         places = dict.fromkeys(part.table.on for part in core.parts.values())
         self._survey.ask(places)
-        failed = self._noting_problems(self._check, places)
-        usable = (part for part in core.parts.values() if part.table.on not in failed)
-        core.parts = {part.name: part for part in usable}
+        failed = self._collecting_problems(self._check_place, places)
+        core.drop_parts([name for name, part in core.parts.items() if part.table.on in failed])
 
     def _is_left_off(self, on: str) -> bool:
+        """Whether `on` is a remote place that the run file no longer names."""
         return on not in (HERE, *self._survey.named_in(self._request.file))
 
-    def _check(self, on: str) -> None:
-        """Check a place, and note what runs there."""
+    def _check_place(self, on: str) -> None:
+        """Check that a place can run its parts, and tell the core what already runs there."""
         core, survey = self._core, self._survey
         parts = [part for part in core.parts.values() if part.table.on == on]
-        with about(_names([part for part in parts if not part.is_syncer] or parts), on):
+        with naming_errors(_names([part for part in parts if not part.is_syncer] or parts), on):
             if on in survey.silent:
                 raise survey.silent[on]
-            core.parts.update({part.name: part for part in self._places[on].check(parts)})
+            core.put_parts(self._places[on].check(parts))
             found = survey.found[on]
             if any(state.is_of_other_run(self._folder.run_ids) for state in found.values()):
                 raise EngineError(
@@ -129,14 +151,17 @@ class Preparation:
                     f"{self._folder.root}: pass that with --dir, use another name, or end that run "
                     f"with `atoll down {self._run} --site {on}`"
                 )
-        core.states.update({part.name: found[part.name] for part in parts if part.name in found})
+        core.note_states({part.name: found[part.name] for part in parts if part.name in found})
 
-    def _say_plan(self, syncer_on: str) -> None:
+    def _announce(self, syncer_on: str) -> None:
+        """Show the command with its placeholders filled in, failed places, and a move of the
+        syncer.
+        """
         parts = self._core.parts.values()
-        marked = {part.table.command: part.name for part in parts if MARKS in part.table.env}
-        if marked:  # with `{site}`, they differ
-            command, name = next(iter(marked.items()))
-            self._say(name if len(marked) > 1 else "each site", "runs this command:", command)
+        filled_in = {part.table.command: part.name for part in parts if MARKS in part.table.env}
+        if filled_in:  # commands with placeholders. With `{site}`, each site's is different
+            command, name = next(iter(filled_in.items()))
+            self._say(name if len(filled_in) > 1 else "each site", "runs this command:", command)
         if self._problems:
             names = ", ".join(error.names for error in self._problems)
             self._say(names, "can't start. The other machines are checked too, before we say why")
@@ -147,10 +172,10 @@ class Preparation:
             self._say(SYNCER, f"stays on {syncer_on}, which has the run's model: keep that machine")
 
     def write_folder(self) -> None:
-        """Bring the run's folder up to date, and give the parts their keys."""
+        """Bring the run's folder on this machine up to date, and give the parts their keys."""
         core, survey, parts = self._core, self._survey, list(self._core.parts.values())
-        syncer_on, ways = parts[0].table.on, making.ways_of(parts, self._places)
-        self._work = self._pack_work() if core.has_remote_parts else None
+        syncer_on, routes = parts[0].table.on, routes_to_syncer(parts, self._places)
+        self._packed_folder = self._pack_folder() if core.has_remote_parts else None
         self._request.write_folder(self._settings, parts[0], core.has_remote_parts)
         places = tuple(dict.fromkeys(part.table.on for part in parts))
         self._have_places_changed = {*places} != {on for _, on in survey.recorded}
@@ -158,15 +183,15 @@ class Preparation:
             if name != SYNCER:
                 self._say(name, f"is left off, and {on} doesn't answer: the run goes on without it")
         parts[0] = replace(parts[0], places=places)
-        parts = making.with_keys(parts, ways, self._places[syncer_on])
-        core.parts = {part.name: self._request.adapt(part) for part in parts}
+        parts = with_keys(parts, routes, self._places[syncer_on])
+        core.put_parts(map(self._request.adapt, parts))
         relay = saved_relay(self._folder)
         if relay is not None:
-            self._relay(
+            self._use_relay(
                 [on for on in relay.places if on in places and relay.syncer_on == syncer_on]
             )
 
-    def _pack_work(self) -> bytes:
+    def _pack_folder(self) -> bytes:
         tables = [part.table for part in self._core.parts.values()]
         work = pack_working_folder(
             Path.cwd(), " ".join(f"{table.setup} {table.command}" for table in tables)
@@ -179,34 +204,42 @@ class Preparation:
     # ------------------------------------------------------------ their machines
 
     def prepare(self, due: list[Part]) -> Iterator[str]:
-        """Bring these parts to their places."""
+        """Upload the files of the `due` parts to their places, and run the setup command."""
         if due:
             yield f"copying and setting up: {_names(due)}"
             self.prepared += due
-            self._prepare_all(due, self._work)
+            self._prepare_all(due, self._packed_folder)
         syncer = self._core.parts[SYNCER]
-        if self._have_places_changed and syncer not in due:  # `down` may ask it for them
+        if self._have_places_changed and syncer not in due:
+            # Update the list of places in the syncer's files, which `atoll down` may rely on.
             self._prepare_all([syncer], None)
         self._raise_problems()
 
     def _prepare_all(self, parts: list[Part], work: bytes | None) -> None:
-        """In turn at each machine, because two setups may install into one folder."""
+        """Prepare parts, uploading the packed working folder `work` unless it is None.
+
+        Parts on the same machine take turns, because two setups may install into the same folder.
+        """
         by_machine: dict[str, list[Part]] = {}
         for part in parts:
             by_machine.setdefault(self._places[part.table.on].syncer_on, []).append(part)
 
         def prepare(there: list[Part]) -> None:
-            for part in sorted(there, key=lambda part: part.is_syncer):  # an error names a site
-                with about(part.name, part.table.on):
+            # The syncer is last, so that an error in a shared setup command names a site.
+            for part in sorted(there, key=lambda part: part.is_syncer):
+                with naming_errors(part.name, part.table.on):
                     self._places[part.table.on].prepare(part, work)
 
-        # Machines may also share a home folder, so the first one is alone.
+        # Machines may share a home directory, so the first machine installs before the others.
         machines = list(by_machine.values())
-        self._noting_problems(prepare, machines[:1])
-        self._noting_problems(prepare, machines[1:])
+        self._collecting_problems(prepare, machines[:1])
+        self._collecting_problems(prepare, machines[1:])
 
     def remove_left_off(self) -> Iterator[str]:
-        """Those that don't answer are tried again by the next `up`, and by `down`."""
+        """Stop and remove the parts that are no longer in the run, after fetching their files.
+
+        Places that don't answer are skipped. The next `atoll up` or `atoll down` tries them again.
+        """
         output = OutputFolder(self._run, self._folder.run_ids[0], partial(self._say, ""))
         for part in self._survey.unremoved():
             if part.on in self._survey.silent:
@@ -224,43 +257,48 @@ class Preparation:
             for sentence in (f"is removed from {part.on}{where}", *sentences):
                 self._say(part.name, sentence)
 
-    # ------------------------------------------------------------ their ways to the syncer
+    # ------------------------------------------------------------ their routes to the syncer
 
     def connect(self, sites: list[Part]) -> list[Part]:
-        """See to it that these sites and the missing ones reach the syncer, which is running.
-        Returns all that have to be started now.
+        """Make sure that `sites`, and the sites that the syncer misses, can reach the running
+        syncer.
+
+        Sites that can't are switched to the relay if that may help. Returns the parts to start now:
+        `sites`, and any others that were switched.
         """
         core, due = self._core, {part.name for part in sites}
         start_relay(self._folder)
-        in_doubt = [name for name in core.sites if name in (*due, *core.status.get("missing", ()))]
-        failed = self._noting_problems(self._probe, in_doubt)
+        to_probe = [name for name in core.sites if name in (*due, *core.status.get("missing", ()))]
+        failed = self._collecting_problems(self._probe, to_probe)
         if failed and self._may_relay_help():
             self._problems.clear()
             before = [name for name, part in core.parts.items() if part.is_relayed]
-            self._relay(sorted({core.parts[name].table.on for name in (*before, *failed)}))
+            self._use_relay(sorted({core.parts[name].table.on for name in (*before, *failed)}))
             start_relay(self._folder)
             relayed = (part for part in core.parts.values() if part.is_relayed)
             changed = [part for part in relayed if part.name not in before]
             self._prepare_all(changed, None)
-            self._noting_problems(self._probe, failed)
+            self._collecting_problems(self._probe, failed)
             due |= {part.name for part in changed}
         self._raise_problems()
         return [part for part in core.parts.values() if part.name in due]
 
     def _probe(self, name: str) -> None:
+        """Test a site's connection to the syncer, from the site's machine."""
         part = self._core.parts[name]
-        with about(name, part.table.on):
+        with naming_errors(name, part.table.on):
             self._places[part.table.on].probe(part)
 
     def _may_relay_help(self) -> bool:
+        """Whether all collected errors are failed connection tests, and a relay is possible."""
         syncer = self._core.parts[SYNCER]
-        if syncer.has_store or syncer.table.address:  # the user has chosen the way
+        if syncer.has_store or syncer.table.address:  # the user has chosen how sites connect
             return False
         can_forward = syncer.table.on == HERE or self._places[syncer.table.on].takes_tunnels
         return can_forward and all(error.exit_code == PROBE_FAILED for error in self._problems)
 
-    def _relay(self, places: list[str]) -> None:
-        """Have the sites at these places reach the syncer through this machine."""
+    def _use_relay(self, places: list[str]) -> None:
+        """Route the sites at these places through this machine. With no places, end the relay."""
         if not places:
             end_relay(self._folder)
             return
@@ -268,13 +306,15 @@ class Preparation:
         port = set_relay(self._folder, parts[SYNCER], places, self._places).port
         for name, part in parts.items():
             if part.table.on in places and not (part.is_syncer or part.is_relayed):
-                parts[name] = making.relayed(part, port)
+                self._core.put_parts([with_relay(part, port)])
                 self._say(name, RELAYED.format(self._request.repeat))
 
     # ------------------------------------------------------------ problems
 
-    def _noting_problems(self, function: Callable[[T], None], items: Collection[T]) -> list[T]:
-        """Call a function for all items at once. Returns those for which it has failed."""
+    def _collecting_problems(self, function: Callable[[T], None], items: Collection[T]) -> list[T]:
+        """Call `function` for all items in parallel, and collect the errors. Returns the failed
+        items.
+        """
 
         def attempt(item: T) -> PartError | None:
             try:
@@ -288,10 +328,11 @@ class Preparation:
         return [item for item, error in zip(items, errors, strict=True) if error]
 
     def _raise_problems(self) -> None:
+        """Raise the collected errors, if there are any."""
         if len(self._problems) == 1:
             raise self._problems[0]
         for error in self._problems:
-            if "\n" in error.output.strip():  # the last line is in the table
+            if "\n" in error.output.strip():  # `SeveralErrors` only shows the last line
                 self._say(error.names, "has printed:", crash_excerpt(error.output, ""))
         if self._problems:
             raise SeveralErrors(self._problems)

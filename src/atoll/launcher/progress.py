@@ -1,4 +1,8 @@
-"""What the terminal shows of a run that `atoll up` has started."""
+"""The state of a run that `atoll up` has started, as the terminal displays it.
+
+`Launch.run` (`up.py`) keeps updating one `Progress` object and yields it after every poll.
+`cli/display.py` draws it.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,16 @@ from atoll.core.states import AWAY
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """Something that happened to a process."""
+    """One message for the user, such as "box has crashed, and is started again"."""
 
     at_s: float
+    """Seconds since the command began to start the syncer (before that: since it began)."""
     name: str
+    """The subject of the message: a site, "syncer", "run", or empty."""
     what: str
+    """The rest of the message."""
     output: str = ""
-    """What it has printed, if that explains it."""
+    """Lines to show below the message, such as a traceback."""
 
 
 @dataclass(slots=True)
@@ -27,18 +34,21 @@ class Progress:
     doing: str = ""
     """The current startup stage. It is shown until the syncer answers."""
     status: Status = field(default_factory=Status)
+    """The syncer's latest status. Empty until the syncer answers."""
     last_lines: dict[str, str] = field(default_factory=dict)
-    """The last line of each site that is starting."""
+    """The latest line of output of each site that is still starting."""
     parts: dict[str, str] = field(default_factory=dict)
-    """What each site is doing, as far as its place knows. Empty for one that is in the run."""
+    """Each site's state according to its machine, such as "queued". Empty if it has joined."""
     running: int = 0
+    """The number of sites that are running."""
     loss: float = math.nan
-    """The held-out loss of the merged model, when last measured."""
+    """The held-out loss of the merged model, when last measured. Only the demo sets it."""
     incidents: list[Incident] = field(default_factory=list)
+    """All messages so far, oldest first."""
 
     @property
     def phase(self) -> str:
-        """The run's phase."""
+        """The run's phase, such as "training" or "ended"."""
         return str(self.status.get("phase", "starting"))
 
     @property
@@ -60,5 +70,5 @@ class Progress:
 
     @property
     def share(self) -> float:
-        """The share of the budget merged so far."""
+        """The fraction of the run that is done, from 0 to 1."""
         return float(self.health.get("progress", 0.0))

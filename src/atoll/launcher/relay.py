@@ -1,10 +1,13 @@
-"""Carries the traffic of sites that can't reach the syncer, through the user's own machine.
+"""The relay: forwards traffic through the user's machine for sites that can't reach the syncer.
 
     site  <── ssh -R ──  this machine  ── ssh -L ──>  syncer
 
-That is a process of its own, so that it outlives `atoll up`. It does what the run's folder says in
-`up/relay.json`, and exits when that file is gone or the run is over. While this machine is off,
-those sites are cut off like any other.
+`atoll up` sets the relay up when a site's connection test fails (`preparation.py`). It runs as a
+separate process, `atoll relay`, so that it outlives `atoll up`. The process is controlled through
+the file `up/relay.json` in the run's folder: it follows changes to that file, and exits when the
+file is deleted or the run is over. A lock file ensures that a run has only one relay.
+
+While the user's machine is off, the relayed sites are disconnected, as in any network outage.
 """
 
 from __future__ import annotations
@@ -32,28 +35,36 @@ from atoll.launcher.parts import Places
 from atoll.threads import log_crash, new_thread
 
 POLL_S = 1.0
+"""How often the relay checks its file and the run's status."""
 
 
 class Relay(msgspec.Struct, frozen=True):
-    """`port` leads to the syncer, here and at each of the `places`."""
+    """The contents of `up/relay.json`: which ports the relay forwards."""
 
     syncer_on: str
+    """The syncer's place, such as "ssh://me@box"."""
     port: int
+    """The local port that leads to the syncer, both on this machine and at each of `places`."""
     places: tuple[str, ...]
+    """The places of the relayed sites."""
     commands: tuple[tuple[str, ...], ...]
+    """The `ssh` commands that the relay keeps running."""
 
 
 def saved_relay(folder: RunFolder) -> Relay | None:
-    """What the relay is to do, if the run has one."""
+    """Read the relay's file; None if the run has no relay."""
     with suppress(FileNotFoundError):
         return msgspec.json.decode(folder.relay.read_bytes(), type=Relay)
     return None
 
 
 def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places: Places) -> Relay:
-    """Have the relay serve these places. This doesn't start it."""
+    """Write the relay's file for the sites at the `relayed` places, without starting the relay."""
     before, on = saved_relay(folder), syncer.table.on
-    port = syncer.port if on == HERE else before.port if before else free_port()
+    if on == HERE:
+        port = syncer.port
+    else:  # keep the port, because the invites of relayed sites contain it
+        port = before.port if before else free_port()
     commands = [places[on].forward_to_syncer(port, syncer.port)] if on != HERE else []
     for place in relayed:
         commands += places[place].forwards_from_sites(port)
@@ -63,7 +74,7 @@ def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places:
 
 
 def start_relay(folder: RunFolder) -> None:
-    """Start the relay, if the run has one. A second one exits at once."""
+    """Start the relay process, if the run needs one. A second relay exits at once."""
     if folder.relay.exists():
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "atoll", "relay", str(folder.root.absolute())],
@@ -76,14 +87,14 @@ def start_relay(folder: RunFolder) -> None:
 
 
 def end_relay(folder: RunFolder) -> None:
-    """The run no longer needs it. Wait until it has exited."""
+    """Delete the relay's file, and wait until the relay process has exited."""
     delete_file(folder.relay)
     with suppress(FileNotFoundError), folder.relay_lock.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_SH)
+        fcntl.flock(lock, fcntl.LOCK_SH)  # blocks while the relay holds its exclusive lock
 
 
 def keep_relay(folder: RunFolder) -> None:
-    """Be the relay."""
+    """The main function of the relay process. Returns at once if another relay holds the lock."""
     with suppress(BlockingIOError), folder.relay_lock.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         while (relay := saved_relay(folder)) is not None:
@@ -95,6 +106,7 @@ def keep_relay(folder: RunFolder) -> None:
 
 
 def _is_run_over_before_change(folder: RunFolder, relay: Relay) -> bool:
+    """Wait until the syncer exits at the run's end (True), or the relay's file changes (False)."""
     watcher = Watcher(replace(invite_at(folder.root), addresses=(Address(LOOPBACK, relay.port),)))
     while saved_relay(folder) == relay:
         with suppress(RefusedHereError):  # another run's syncer has the port by now

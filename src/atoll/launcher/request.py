@@ -1,6 +1,9 @@
-"""What `atoll up` is asked for, and what follows from that before any machine is contacted.
+"""`LaunchRequest`: what the user has asked `atoll up` to do, as a run file and options.
 
-The run's folder on this machine holds its keys, and `up/places.json` with the place of each part.
+`cli/up.py` builds the request, and `Launch` (`up.py`) carries it out. The methods here need no
+remote machine. They derive the run's settings and its *parts* (the syncer and the sites) from the
+request, and check and write the run's folder on the user's machine, which holds its keys and
+settings (`config/run_folder.py`).
 """
 
 from __future__ import annotations
@@ -17,12 +20,9 @@ from atoll.common.protocol.invite import Invite, read_invite
 from atoll.common.protocol.tls import make_certificate, write_credentials
 from atoll.common.store.disk import write_whole
 from atoll.common.store.places import checked_place, is_bucket
-from atoll.common.watcher import (
-    has_syncer,
-)
+from atoll.common.watcher import has_syncer
 from atoll.core.settings import SettingsError, StartSetting
 from atoll.deleting import delete_file
-from atoll.launcher import parts as making
 from atoll.launcher.config.run_file import read_run_file
 from atoll.launcher.config.run_folder import (
     LOOPBACK,
@@ -38,53 +38,53 @@ from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.experiment import Experiment
 from atoll.launcher.health import REPEAT
 from atoll.launcher.node.part import Part
-from atoll.launcher.parts import Places
+from atoll.launcher.parts import Places, bare_parts, prices_of, syncer_candidates, syncer_table
 from atoll.launcher.placement import recorded_places
 from atoll.syncer.settings import SyncerSettings
 
 
 @dataclass(frozen=True)
 class LaunchRequest:
-    """A run file, its folder, and the options of the command."""
+    """A run file, the run's folder, and the options of one `atoll up` command."""
 
     file: SitesFile
     folder: RunFolder
     text: str = ""
-    """The run file, to be kept in the folder."""
+    """The run file's text, of which a copy is kept in the run's folder."""
     detaches: bool = False
-    """Return once the sites train, and leave them running even on this machine."""
+    """Whether to return once the sites train, and leave them running, even on this machine."""
     adapt: Callable[[Part], Part] = lambda part: part
-    """For `atoll chaos`."""
+    """Changes each part before it is started. `atoll chaos` uses this to inject faults."""
     experiment: Experiment | None = None
-    """What the sites are to run. Sites with other code or configs are restarted."""
+    """The fingerprint of the commands, code and configs. Sites with other files are restarted."""
     continues: bool = False
-    """Whether to train on with a changed experiment, even if the run has ended."""
+    """Whether to continue an existing run with a changed experiment, even if it has ended."""
     earlier_model: Path | None = None
-    """For a new run: the fetched model that it goes on from."""
+    """For a new run: the folder of the fetched model that it continues from."""
     may_lose_log: bool = False
-    """Whether to go on from a site's copy of the model, if the run's log can't be had."""
+    """Whether to continue from a site's copy of the model if the syncer's state is lost."""
     reinvited: Collection[str] = ()
     """Revoked sites that the user wants back."""
     repeat: str = REPEAT
-    """How to tell the user to run `up` again, without starting the run's sites anew."""
+    """The phrase that tells the user how to run `up` again without restarting the sites."""
 
     @property
     def store(self) -> str:
-        """Where the run's log is, unless it is on the syncer's disk."""
+        """The run's location in a bucket or shared folder; empty if it is on the syncer's disk."""
         at = self.file.launch.at
         return f"{checked_place(at)}/{self.file.name}" if at else ""
 
     @property
     def model_to_send(self) -> Path | None:
-        """The model that the run goes on from, until its syncer has that."""
+        """The earlier model that still has to be uploaded to the syncer, if any."""
         if self.earlier_model is None and self.folder.earlier_model.exists():
             return Path(self.folder.earlier_model.read_text(encoding="utf-8"))
         return self.earlier_model
 
     def render(self) -> str:
-        """What would be started. This contacts nothing."""
+        """The scripts or job descriptions that would be submitted. This contacts no machine."""
         places = Places(self.file.name, self.folder)
-        first = places[making.hosts_for_syncer(self.file, places)[0].on].syncer_on
+        first = places[syncer_candidates(self.file, places)[0].on].syncer_on
         on = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, first)
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{places[part.table.on].render(part)}"
@@ -94,16 +94,19 @@ class LaunchRequest:
     def settings_and_parts(
         self, places: Places, syncer_on: str
     ) -> tuple[SyncerSettings, list[Part]]:
-        """The run's settings and its parts, as far as the file decides them."""
+        """The run's settings, and its parts without keys, for a syncer at the place `syncer_on`.
+
+        Raises SettingsError if the run file can't work at its places.
+        """
         file, folder = self.file, self.folder
-        kept = read_run_file(folder.resolved) if folder.resolved.exists() else None
-        syncer = making.syncer_table(file, places, syncer_on)
+        saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
+        syncer = syncer_table(file, places, syncer_on)
         port = parse_address(syncer.address).port if syncer.address else free_port()
-        prices = making.prices_of(file, places)
-        run = file.run_file(kept.protocol.M if kept else 0, **prices)
-        port = (kept or run).service.port or port
+        prices = prices_of(file, places)
+        run = file.run_file(saved.protocol.M if saved else 0, **prices)
+        port = (saved or run).service.port or port  # an existing run's invites contain its port
         run = run.with_table("service", host=LOOPBACK, port=0 if self.store else port)
-        run = self._as_continuation(run, kept)
+        run = self._with_earlier_progress(run, saved)
         if run.service.ray and not self.store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self.store and not is_bucket(self.store):
@@ -111,18 +114,29 @@ class LaunchRequest:
                 if not places[table.on].sees_folders:
                     who = f"{table.name} ({table.on})"
                     raise SettingsError(f"{who} can't see a folder: {USE_BUCKET}")
-        return run, making.bare_parts(file, syncer, run, places)
+        return run, bare_parts(file, syncer, run, places)
 
-    def _as_continuation(self, run: SyncerSettings, kept: SyncerSettings | None) -> SyncerSettings:
-        """Add what a run takes over from the one that it continues. No run file says that."""
+    def _with_earlier_progress(
+        self, run: SyncerSettings, saved: SyncerSettings | None
+    ) -> SyncerSettings:
+        """Add the settings that a run takes over from the run that it continues, if any.
+
+        They aren't in the run file. They come from the earlier model's note or, once that model has
+        been uploaded, from the run's `saved` settings.
+        """
         start: StartSetting
         if (model := self.model_to_send) is not None:
             note = read_note(model)
-            # By its weights, the model would now count as pretrained, and learn more slowly.
+            # "auto" would take the trained weights for a pretrained model, and merge a run that
+            # began with a new model as a fine-tune from now on, which learns more slowly.
             start = "new" if note.merges_as_new else "auto"
             done, training = note.share_done, note.training
-        elif kept is not None and kept.run.done_before:
-            done, start, training = kept.run.done_before, kept.run.start, kept.run.training_before
+        elif saved is not None and saved.run.done_before:
+            done, start, training = (
+                saved.run.done_before,
+                saved.run.start,
+                saved.run.training_before,
+            )
         else:
             return run
         if run.run.start != "auto":
@@ -130,7 +144,9 @@ class LaunchRequest:
         return run.with_table("run", done_before=done, start=start, training_before=training)
 
     def check_folder(self) -> None:
-        """Raise SettingsError unless the folder is free, or this file can continue its run."""
+        """Raise SettingsError unless the run's folder is free, or holds a run that this file can
+        resume.
+        """
         if not self.folder.invite.exists():
             if not self.folder.earlier_ids:
                 refuse_taken(self.folder.root, "--dir")
@@ -145,7 +161,7 @@ class LaunchRequest:
             self._check_prepared_by_hand(invite)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
-        """A run of `atoll init` can be started from its own run file, unless it is running."""
+        """Check a run from `atoll init`: it needs its own run file, and mustn't be running."""
         path = self.folder.run_file
         if path.exists() and path.read_text(encoding="utf-8") != self.text:
             raise SettingsError(
@@ -158,7 +174,10 @@ class LaunchRequest:
             )
 
     def revoked_sites(self) -> list[str]:
-        """The sites that get no invite, secrets or code. They are removed like dropped ones."""
+        """The names of the revoked sites, after taking back the `reinvited` ones.
+
+        A revoked site gets no invite, secrets or code, and is removed as if it weren't in the file.
+        """
         names = [site.name for site in self.file.sites]
         for name in self.reinvited:
             if name not in names:
@@ -180,28 +199,38 @@ class LaunchRequest:
         else:
             folder.begin(run)
         if not self.store and (has_remote_parts or address):
-            if not folder.certificate.exists():
-                made = make_certificate(self.file.name, [addresses[0].host])
-                write_credentials(made, folder.certificate, folder.certificate_key)
-            pem = folder.certificate.read_text(encoding="utf-8")
-            invite = read_invite(folder.invite)
-            folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
+            self._enable_tls(addresses)
         folder.places.parent.mkdir(exist_ok=True)
         delete_file(folder.was_fetched)
         if self.earlier_model is not None:
-            write_whole(folder.earlier_model, str(self.earlier_model.absolute()))
-            note = read_note(self.earlier_model)
-            if note.account.at and note.share_done < 1:  # the summary covers the whole run
-                account = msgspec.json.encode(note.account.continued_at(time.time()))
-                write_whole(folder.earlier_account, account.decode())
+            self._record_earlier_model(self.earlier_model)
         if folder.root.parent == RUNS:
             write_whole(folder.root / ".gitignore", "*\n")  # it has the run's keys
         if self.text:
             write_whole(folder.run_file, self.text)
-        if not self.continues:  # a change only counts as made once the sites train with it
+        # With --continue, `up.py` saves the changed experiment only once the sites have started.
+        if not self.continues:
             self.save_experiment()
 
+    def _enable_tls(self, addresses: list[Address]) -> None:
+        """Create the syncer's certificate if necessary, and put it into the run's invite."""
+        folder = self.folder
+        if not folder.certificate.exists():
+            certificate = make_certificate(self.file.name, [addresses[0].host])
+            write_credentials(certificate, folder.certificate, folder.certificate_key)
+        pem = folder.certificate.read_text(encoding="utf-8")
+        invite = read_invite(folder.invite)
+        folder.replace_invite(replace(invite, addresses=tuple(addresses), ca_pem=pem))
+
+    def _record_earlier_model(self, model: Path) -> None:
+        """Record the model that the run continues from, and an unfinished run's time and cost."""
+        write_whole(self.folder.earlier_model, str(model.absolute()))
+        note = read_note(model)
+        if note.account.at and note.share_done < 1:  # so that the summary covers the whole run
+            account = msgspec.json.encode(note.account.continued_at(time.time()))
+            write_whole(self.folder.earlier_account, account.decode())
+
     def save_experiment(self) -> None:
-        """From now on, changes are measured against this command's experiment."""
+        """Save this command's experiment, so that the next `atoll up` compares with it."""
         if self.experiment is not None:
             self.experiment.save(self.folder)

@@ -1,12 +1,17 @@
-"""Lets a run whose log is lost go on from the newest copy of the model at a site.
+"""Rescues a run whose syncer has lost its disk, using the newest copy of the model at a site.
 
-The run gets a new ID and new keys, so that the old syncer can't join it if its machine comes back.
-Nothing is given up before the copy is verified on this machine, and each step is safe to repeat.
+The syncer keeps the shared model in the run's *log*. If that is lost and the user agrees,
+`atoll up` calls `rescue`, which downloads a site's copy. `up` then starts a new syncer from that
+copy, as if it continued an earlier run (`earlier_model.py`).
 
-    it keeps                                           it loses
+The run gets a new ID and new keys, so that the old syncer can't take part if its machine comes
+back. Nothing is deleted before the copy is verified on this machine, and each step is safe to
+repeat.
+
+    the run keeps                                      the run loses
     the model, as the site had saved it                what was merged or trained after that
     its progress, and so its schedule and its data     the optimizers' states
-    whether it is a new model or a fine-tune           the page's charts
+    whether it is a new model or a fine-tune           the dashboard's charts
     its cost, its time, and the sites' shares          the files on the machine that is gone
 """
 
@@ -32,13 +37,16 @@ from atoll.launcher.relay import end_relay
 
 
 def _losses(heard: LastHeard) -> str:
-    lost = "the training since that copy, the optimizers' states, the page's charts, and the files"
-    loop = ". Its loop starts from the beginning, with that model" * heard.has_whole_loops
-    return f"{lost} on any machine that is gone{loop}"
+    """What a rescue loses, as a phrase for the user."""
+    lost = "the training since that copy, the optimizers' states, the dashboard's charts, and the"
+    lost += " files on any machine that is gone"
+    if heard.has_whole_loops:
+        lost += ". Its loop starts from the beginning, with that model"
+    return lost
 
 
 class LogLostError(ValueError):
-    """The run's log can't be had. The sites may have copies of the model."""
+    """The run's log is lost or unreachable. The message offers a rescue, and says what it costs."""
 
     retryable = False
 
@@ -52,8 +60,10 @@ class LogLostError(ValueError):
 
 
 def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
-    """Stop the sites, fetch the copy, and clear the folder for a new ID. Raises SettingsError if
-    there is nothing to go on from, and EngineError.
+    """Stop the run's sites, fetch the newest copy of the model, and prepare `folder` for a new ID.
+
+    Raises SettingsError if no site has a copy or the run had finished, and EngineError if a machine
+    can't be accessed.
     """
     with found_run(name, folder, [], "") as run:
         heard = last_heard(run.states())
@@ -62,7 +72,8 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
             teardown.rescue(
                 next(out for out in numbered_paths(f"{name}-rescued") if not out.exists())
             )
-    # The syncer's next machine may vanish before any site has saved a copy again.
+    # Fall back to the model of an earlier rescue: the replacement syncer may have been lost too,
+    # before any site had saved a new copy.
     model = teardown.model or fetched_from(folder.run_ids)
     if model is None:
         raise SettingsError(

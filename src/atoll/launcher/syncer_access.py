@@ -1,4 +1,10 @@
-"""How `up`, `watch`, `ls`, `export` and `down` reach a run's syncer, or what it has saved last."""
+"""Gives the user's machine access to the status of a syncer that may be on another machine.
+
+`atoll up`, `watch`, `ls`, `export` and `down` all poll the syncer through a `Watcher`. While the
+syncer runs, `reaching` connects a watcher to it. After it has exited, `read_saved_status` downloads
+the last status that it saved. Both use the syncer's *engine*, which knows how to access its machine
+(SSH, Slurm and so on).
+"""
 
 from __future__ import annotations
 
@@ -19,22 +25,31 @@ from atoll.launcher.node.part import Part, syncers_store
 
 @contextmanager
 def reaching(engine: Engine, syncer: Part, invite: Invite) -> Iterator[Watcher]:
-    """A context in which this machine can talk to a syncer at this place. Raises EngineError."""
+    """Yield a watcher that is connected to the syncer. Raises EngineError.
+
+    If the run has a store (a bucket or shared folder), the watcher reads that. Otherwise the engine
+    provides an address, such as an SSH tunnel's, which is valid until the context ends.
+    """
     with ExitStack() as stack:
         if not invite.store:
             invite = replace(invite, addresses=(stack.enter_context(engine.reach(syncer.port)),))
+        # If the syncer's store is on this disk, its last status stays readable after it exits.
         is_log_here = engine.on == HERE and engine.folder.invite.exists()
         yield Watcher(invite, engine.folder.blobs() if is_log_here and not invite.store else None)
 
 
 def read_saved_status(watcher: Watcher, engine: Engine, stack: ExitStack) -> None:
-    """Give a watcher the status and the history from the disk of a syncer that has exited. They
-    last as long as `stack`. Raises EngineError.
+    """Download the saved status and history of a syncer that has exited, and make `watcher` read
+    them.
+
+    The downloaded files are deleted when `stack` closes. Raises EngineError.
     """
-    log = syncers_store(watcher.invite.run, watcher.invite.run_id)
-    documents = [log / "doc" / name for name in (STATUS, HISTORY)]
-    copy = stack.enter_context(TemporaryDirectory(prefix="atoll-"))
+    remote_store = syncers_store(watcher.invite.run, watcher.invite.run_id)
+    documents = [remote_store / "doc" / name for name in (STATUS, HISTORY)]
+    local_store = stack.enter_context(TemporaryDirectory(prefix="atoll-"))
     for node in engine.files(SYNCER):
         files = [file for file in node.new_files() if file.path.parent in documents]
-        node.download({file: Path(copy, file.path.relative_to(log)) for file in files})
-    watcher.blobs = store_at(copy)
+        node.download(
+            {file: Path(local_store, file.path.relative_to(remote_store)) for file in files}
+        )
+    watcher.blobs = store_at(local_store)

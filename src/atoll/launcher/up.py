@@ -1,12 +1,17 @@
-"""`atoll up`: makes the world match a run file, and follows the run. `core.py` decides.
+"""The driver of `atoll up`: starts whatever a run file asks for and isn't running, and follows the
+run.
 
-    prepare   check the places, copy, and run the setup (`preparation.py`)
+    prepare   check the machines, upload the code, and run the setup (`preparation.py`)
     start     the syncer; then the sites, once they are known to reach it
-    follow    until no site is left
+    follow    poll the run and report on it, until no site remains
 
-Repeating this changes nothing. If a new part fails before all sites have taken a step, everything
-that this call has started is stopped again. A run that has merged nothing is then removed as well,
-apart from its logs.
+A *part* is the syncer or a site. Its *place* (`on` in the code) is a machine or cluster, which is
+accessed through an *engine*. `Launch` does the I/O, while `LaunchCore` (`core.py`) decides which
+parts to start and how to react to each poll. `cli/up.py` displays the progress that it yields.
+
+Repeating the command is safe: parts that already run as requested are left alone. If a new part
+fails before all sites have taken a step, everything that this command has started is stopped again.
+A new run that has merged nothing is then removed as well, apart from its logs.
 """
 
 from __future__ import annotations
@@ -54,14 +59,14 @@ from atoll.launcher.engines.calls import EngineError, last_line, printable
 from atoll.launcher.engines.gpus import describe_gpus
 from atoll.launcher.engines.here import Here
 from atoll.launcher.log_excerpts import (
-    SEARCHED_LINES,
+    NUM_SEARCHED_LINES,
     crash_excerpt,
     last_command_lines,
     latest_line,
 )
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.outputs import LOG_LINES, remove_part
-from atoll.launcher.parts import Places, about, in_parallel
+from atoll.launcher.parts import Places, in_parallel, naming_errors
 from atoll.launcher.placement import PlaceSurvey
 from atoll.launcher.preparation import Preparation
 from atoll.launcher.progress import Incident, Progress
@@ -75,14 +80,16 @@ ALREADY_UP = (
     "--continue or --new"
 )
 LOGS = RUNS.with_name("logs")
+"""Where the logs of a run are kept if it is removed after a failed start."""
 LOSES_FILES = "loses its files when its job ends: write checkpoints to a volume or a bucket"
-STAGES = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
-PHASES = {"waiting": "queued", "over": "finished"}
-"""The user's words for what a site is doing."""
+STAGE_LABELS = {"running": "", "unreachable": "cut off", "setting_up": "setting up"}
+"""What the user sees for a running site's stage, where that differs from the stage's name."""
+PHASE_LABELS = {"waiting": "queued", "over": "finished"}
+"""What the user sees for a site's phase, where that differs from the phase's name."""
 
 
 class Launch:
-    """One `atoll up`. Iterate over `run`, and close that iterator in any case."""
+    """One `atoll up` command. Iterate over `run()`, and always close that generator."""
 
     def __init__(self, request: LaunchRequest) -> None:
         self.request, self.name, self.folder = request, request.file.name, request.folder
@@ -91,6 +98,7 @@ class Launch:
         self.progress = Progress()
         self.began_s = time.monotonic()
         self.dashboard = ""
+        """The dashboard's address, once the syncer answers. Empty if the run had already ended."""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
         self._preparation = Preparation(request, self.places, self.core, self.say)
@@ -99,99 +107,109 @@ class Launch:
         self._watcher: Watcher | None = None
 
     def say(self, name: str, what: str, output: str = "") -> None:
-        """Add an incident. It may quote another machine."""
+        """Add a message for the user. It may quote a remote machine, so it is sanitized."""
         at_s = time.monotonic() - self.began_s
         self.progress.incidents.append(Incident(at_s, name, printable(what), printable(output)))
 
     def run(self) -> Generator[Progress, None, None]:
-        """Start what is missing, and yield the progress until the run is over."""
+        """Start the parts that aren't running, and yield the progress until the run is over."""
         with self._stack:
             self._stack.callback(self.places.close)
             with self.folder.locked():
-                self.core.is_new = not self.folder.invite.exists()
+                self.core.note_whether_new(not self.folder.invite.exists())
                 try:
                     yield from self._start()
                     self.request.save_experiment()
                     self._delete_old_logs()
                 except Exception:
-                    yield from self._take_back()
+                    yield from self._roll_back()
                     raise
             try:
                 if not self.request.detaches:
-                    yield from self._follow()
+                    yield from self._run_stage()
             except EngineError:
-                if self.core.was_stopped:
+                if self.core.was_stopped:  # the syncer has stopped the sites, so the start failed
                     with self.folder.locked():
-                        yield from self._take_back()
+                        yield from self._roll_back()
                 raise
 
-    def _doing(self, what: str) -> Progress:
+    def _set_doing(self, what: str) -> Progress:
         self.progress.doing = what
         return self.progress
 
     # ------------------------------------------------------------ starting
 
     def _start(self) -> Iterator[Progress]:
+        """Prepare and start the syncer and the sites, and wait until the sites train."""
         core, preparation = self.core, self._preparation
-        yield from map(self._doing, preparation.make_parts())
+        yield from map(self._set_doing, preparation.make_parts())
         preparation.write_folder()
-        self._tie()
+        self._tie_local_parts()
         due, syncer = core.due(), core.parts[SYNCER]
         if syncer not in due and core.has_ended:
-            core.stage, self.was_over = "following", True
+            core.skip_start()
+            self.was_over = True
             return
-        yield from map(self._doing, preparation.prepare(due))
-        yield from map(self._doing, preparation.remove_left_off())
+        yield from map(self._set_doing, preparation.prepare(due))
+        yield from map(self._set_doing, preparation.remove_left_off())
 
-        yield self._doing("starting the syncer")
-        self.began_s, core.last_event_at = time.monotonic(), time.time()
+        yield self._set_doing("starting the syncer")
+        self.began_s = time.monotonic()
+        core.show_events_after(time.time())
         if syncer in due:
-            if self.request.store:
+            if self.request.store:  # lets an old syncer at another place see that it is replaced
                 documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
             self._restart(syncer)
         yield from self._await_syncer()
         if core.has_ended and not core.continues:
             self.was_over = True
-            if syncer in due:  # it would go on serving the model
+            if syncer in due:  # otherwise it would keep running, to serve the model
                 self._engine(SYNCER).stop(SYNCER)
             return
         # Only now do we know whether the run is suspended, and needs the sites that have finished.
         if core.is_suspended and (finished := [part for part in core.due() if part not in due]):
-            yield from map(self._doing, preparation.prepare(finished))
+            yield from map(self._set_doing, preparation.prepare(finished))
             due += finished
         yield from self._start_sites([part for part in due if part is not syncer])
         if not core.started:
             self.say("run", ALREADY_UP)
 
     def _start_sites(self, sites: list[Part]) -> Iterator[Progress]:
+        """Start these sites, and wait until they train or are queued. The syncer must be up."""
         assert self._watcher is not None
         invite = self._watcher.invite
         yield from self._send_earlier_model(invite)
         for action in self.core.unreported_finishes(sites):
             self._carry_out(action)
-        self._list_sites(self._watcher, are_new=bool(sites))
-        self._forget_old_sites(invite)  # only now, because a new site may bring an old one's data
+        self._list_sites(self._watcher, starts_sites=bool(sites))
+        # Only after `_list_sites`, because a new site may have the data of a removed site.
+        self._revoke_removed_sites(invite)
         sites = self._preparation.connect(self.core.needed(sites))
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
-        yield from self._follow()
+        yield from self._run_stage()
 
-    def _list_sites(self, watcher: Watcher, are_new: bool) -> None:
-        """Tell the run which sites it has now. A suspended run must go on before they start."""
+    def _list_sites(self, watcher: Watcher, starts_sites: bool) -> None:
+        """Tell the syncer which sites the run has now, and wait until the run accepts sites.
+
+        The list resumes a suspended run, and with `--continue` also one that ended incomplete. A
+        site that started before that would be told to exit.
+        """
         core = self.core
         commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
         has_own_data = len({data_source(words[1:]) for words in commands}) > 1
-        if are_new or core.is_suspended or [*core.sites] != core.status.get("listed"):
+        if starts_sites or core.is_suspended or [*core.sites] != core.status.get("listed"):
             tell_sites(watcher.invite, Listed((*core.sites,), has_own_data, core.continues))
-            core.status = watcher.poll().status
+            core.note_status(watcher.poll().status)
         until_s = time.monotonic() + ANSWER_S
-        was_over = core.continues and core.status.get("outcome") == "incomplete"
-        while (core.is_suspended or (was_over and core.has_ended)) and time.monotonic() < until_s:
+        reopens = core.continues and core.status.get("outcome") == "incomplete"
+        while (core.is_suspended or (reopens and core.has_ended)) and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            core.status = watcher.poll().status
+            core.note_status(watcher.poll().status)
 
     def _show_gpus(self, sites: list[Part]) -> None:
+        """Show which GPUs each site has got, at places where Atoll divides them among sites."""
         for site in sites:
             there = [part for part in self.core.parts.values() if part.table.on == site.table.on]
             neighbours = [part for part in there if part.name not in (site.name, SYNCER)]
@@ -200,7 +218,10 @@ class Launch:
                 self.say(site.name, gpus)
 
     def _send_earlier_model(self, invite: Invite) -> Iterator[Progress]:
-        """No site may start before this is done, or the run would begin with that site's model."""
+        """If the run continues from an earlier model, upload that model to the syncer.
+
+        No site may start before this is done, or the run would begin with that site's weights.
+        """
         model = self.request.model_to_send
         if model is None:
             return
@@ -215,12 +236,8 @@ class Launch:
         self.progress.last_lines.clear()
         delete_file(self.folder.earlier_model)
 
-    def _remove(self, name: str, on: str) -> None:
-        for sentence in remove_part(self.places[on], name):
-            self.say(name, sentence)
-
-    def _forget_old_sites(self, invite: Invite) -> None:
-        """Cancel the invites of removed sites, and tell the run that they won't come back."""
+    def _revoke_removed_sites(self, invite: Invite) -> None:
+        """Revoke the invites of removed sites, and tell the syncer that they won't come back."""
         for path in self.folder.own_invite("*").parents[1].glob("*/run.invite"):
             name = path.parent.name
             if name not in self.core.parts:
@@ -231,27 +248,29 @@ class Launch:
                 delete_file(path)
 
     def _restart(self, part: Part) -> None:
+        """Start a part. If its place already has a part of that name, stop that first."""
         engine = self.places[part.table.on]
-        with about(part.name, engine.on):
+        with naming_errors(part.name, engine.on):
             if part.name in self.core.states:
                 engine.stop(part.name)
-            self.core.started.append(part.name)
+            self.core.note_starting(part)
             engine.start(part)
-        self.core.states[part.name] = PartState("running", part.stamp)
+        self.core.note_started(part)
         if engine.on != HERE:
             self.say(part.name, f"is starting on {engine.on}")
         if engine.loses_files and not part.is_syncer:
             self.say(part.name, LOSES_FILES)
 
     def _await_syncer(self) -> Iterator[Progress]:
+        """Connect to the syncer, wait until it answers, and show the dashboard's address."""
         syncer, engine = self.core.parts[SYNCER], self._engine(SYNCER)
         self._watcher = self._stack.enter_context(
             reaching(engine, syncer, invite_at(self.folder.root))
         )
         invite = self._watcher.invite
         try:
-            yield from self._follow()
-        except UnknownInviteError as error:  # our own syncer would accept the run's secret
+            yield from self._run_stage()
+        except UnknownInviteError as error:  # this run's syncer would have accepted the invite
             # The invites contain the port, so only a new run can choose another.
             other_fix = ", or set another port in [service]" if self.core.is_new else ""
             raise EngineError(
@@ -261,54 +280,65 @@ class Launch:
         self.folder.has_run.touch()
         self.dashboard = "" if self.core.has_ended else dashboard_address(invite)
         if self.dashboard:
-            # With TLS the address contains a pass, which mustn't end up in a log.
+            # With TLS the address contains a credential, which mustn't end up in a log.
             run = self.name if self.folder.root.parent == RUNS else self.folder.root
             how = f"with `atoll watch {run} --open`" if invite.has_tls else f"at {self.dashboard}"
             self.say("run", f"can be viewed {how}")
 
-    def _take_back(self) -> Iterator[Progress]:
-        """Stop what this call has started. Remove a new run too, if it has hardly begun."""
+    def _roll_back(self) -> Iterator[Progress]:
+        """After a failed start, stop what this command has started. Remove a new run without a
+        model.
+        """
         started = [self.core.parts[name] for name in self.core.started]
         if started:
-            yield self._doing("stopping what was started")
-
-        def stop(name: str, on: str) -> None:
-            self.places[on].stop(name)
-
-        def attempt(action: Callable[[str, str], None], part: Part) -> bool:
-            try:
-                action(part.name, part.table.on)
-            except EngineError as error:
-                self.say(part.name, f"may be left on {part.table.on}: {error}")
-                return False
-            return True
-
+            yield self._set_doing("stopping what was started")
         sites = [part for part in started if not part.is_syncer]
-        done = in_parallel(lambda part: attempt(stop, part), sites)
+        stopped = in_parallel(lambda part: self._attempt(self._stop, part), sites)
+        # Poll before the syncer is stopped. If it doesn't answer, assume that it has merged.
         poll = self._watcher.poll() if sites and self._watcher else None
         has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
-        done += [attempt(stop, part) for part in started if part.is_syncer]
-        # Otherwise the next `up` would begin with an untrained model.
-        goes_on = self.request.earlier_model is not None or bool(self.folder.earlier_ids)
-        has_model = goes_on or (has_merged and not self.core.was_stopped)
+        stopped += [self._attempt(self._stop, part) for part in started if part.is_syncer]
+        # Keep a run that continues an earlier model, or the next `up` would start from scratch.
+        has_earlier_model = self.request.earlier_model is not None or bool(self.folder.earlier_ids)
+        has_model = has_earlier_model or (has_merged and not self.core.was_stopped)
         if self.core.is_new and self.folder.invite.exists():
-            if not has_model and all(done):
-                self._keep_logs(started)
-                done = [attempt(self._remove, part) for part in self._preparation.prepared]
-            if has_model or not all(done):
-                self.say(
-                    "run",
-                    f"is stopped: {self.request.repeat}, or `atoll down {self.name}`",
-                )
-            else:
-                end_relay(self.folder)
-                if self.request.store:
-                    delete_run(self.request.store, self.folder.run_id)
-                self.folder.delete()
+            is_removed = not has_model and all(stopped) and self._remove_new_run(started)
+            if not is_removed:
+                self.say("run", f"is stopped: {self.request.repeat}, or `atoll down {self.name}`")
         yield self.progress
 
+    def _remove_new_run(self, started: list[Part]) -> bool:
+        """Remove a stopped run everywhere, except for its logs. Returns whether that succeeded."""
+        self._keep_logs(started)
+        removed = [self._attempt(self._remove, part) for part in self._preparation.prepared]
+        if not all(removed):
+            return False
+        end_relay(self.folder)
+        if self.request.store:
+            delete_run(self.request.store, self.folder.run_id)
+        self.folder.delete()
+        return True
+
+    def _attempt(self, action: Callable[[Part], None], part: Part) -> bool:
+        """Call `action`, and return whether it succeeded. If not, tell the user."""
+        try:
+            action(part)
+        except EngineError as error:
+            self.say(part.name, f"may be left on {part.table.on}: {error}")
+            return False
+        return True
+
+    def _stop(self, part: Part) -> None:
+        self.places[part.table.on].stop(part.name)
+
+    def _remove(self, part: Part) -> None:
+        for sentence in remove_part(self.places[part.table.on], part.name):
+            self.say(part.name, sentence)
+
     def _keep_logs(self, parts: list[Part]) -> None:
-        """The run is about to be removed, and its logs may be all that says why it has failed."""
+        """Save the parts' logs before the run is removed: they may be all that explains the
+        failure.
+        """
         folder = LOGS / self.name
         logs = {part.name: self._log_of(part.name, LOG_LINES) for part in parts}
         if not any(logs.values()):
@@ -321,14 +351,17 @@ class Launch:
             self.say("run", f"is removed, because it has hardly begun. Its logs are in {folder}")
 
     def _delete_old_logs(self) -> None:
-        """This start replaces an earlier one that was stopped."""
+        """Delete the logs that `_keep_logs` saved for an earlier, failed start of this run."""
         folder = LOGS / self.name
         for name in (".gitignore", *(f"{part}.log" for part in self.core.parts)):
             delete_file(folder / name)
         delete_if_empty(folder, LOGS)
 
-    def _tie(self) -> None:
-        """Sites here end with this command. So does the syncer, unless other sites need it."""
+    def _tie_local_parts(self) -> None:
+        """Make the parts on this machine stop when this command exits, unless it detaches.
+
+        The syncer is exempt if remote sites need it.
+        """
         here = self.places[HERE]
         assert isinstance(here, Here)
         if not self.request.detaches:
@@ -340,15 +373,15 @@ class Launch:
 
     # ------------------------------------------------------------ driving the core
 
-    def _follow(self) -> Iterator[Progress]:
-        """Look, and do what the core says, until it has reached its next stage."""
+    def _run_stage(self) -> Iterator[Progress]:
+        """Poll, and carry out the core's actions, until the core has reached its next stage."""
         core, progress, stage = self.core, self.progress, self.core.stage
         while True:
-            for action in core.handle(self._look()):
+            for action in core.handle(self._observe()):
                 self._carry_out(action)
             progress.status = core.status
             started = () if stage == "syncer" else core.sites
-            progress.parts = {name: _doing_of(core.answering.get(name)) for name in started}
+            progress.parts = {name: _describe_state(core.answering.get(name)) for name in started}
             progress.running = sum(site.phase == "running" for site in core.sites.values())
             for name in progress.last_lines.keys() - core.starting.keys():
                 del progress.last_lines[name]
@@ -357,8 +390,9 @@ class Launch:
                 return
             time.sleep(POLL_S)
 
-    def _look(self) -> Observation:
-        poll = self._poll()
+    def _observe(self) -> Observation:
+        """Poll the syncer, and then the places that the core asks for."""
+        poll = self._poll_syncer()
         pauses_s = {self._engine(name).on: self._engine(name).poll_s for name in self.core.parts}
         survey = PlaceSurvey(self.places, self.folder)
         survey.ask(self.core.places_to_ask(time.monotonic(), pauses_s))
@@ -367,8 +401,11 @@ class Launch:
             time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s
         )
 
-    def _poll(self) -> Poll:
-        """The run may have ended while this machine was offline, or before this command."""
+    def _poll_syncer(self) -> Poll:
+        """Poll the syncer. If we missed the run's end, read the status that the syncer saved.
+
+        The run may have ended while this machine was offline, or before this command.
+        """
         engine = self._engine(SYNCER)
         if self._watcher is None:
             invite, is_here = invite_at(self.folder.root), engine.on == HERE
@@ -388,11 +425,11 @@ class Launch:
             case Fail(name, why):
                 raise self._failure(name, why)
             case PartAction():
-                self._carry_out_at_part(action)
+                self._carry_out_for_part(action)
             case _:
                 assert_never(action)
 
-    def _carry_out_at_part(self, action: PartAction) -> None:
+    def _carry_out_for_part(self, action: PartAction) -> None:
         name, engine = action.name, self._engine(action.name)
         match action.verb:
             case "show_start":
@@ -432,18 +469,22 @@ class Launch:
         self.say(name, f"has crashed, and is started again: {why}", error if is_known else output)
 
     def _failure(self, name: str, why: str = "") -> EngineError:
+        """Build the error for a failed part. Without `why`, its state or log has the reason."""
         state, who = self.core.state_of(name), f"{name} ({self._engine(name).on})"
         if not why and (text := self.core.explain_once(state.node.encoded_problem, name)):
             return EngineError(f"{who}: {text}")  # its log would only repeat the problem
         log = self._log_of(name)
         if state.is_active:
             why = why or state.node.why
-        else:  # its script has printed the reason
-            ours = [line for line in log.splitlines() if "atoll: " in line]
-            why = state.why or last_line(ours[-1] if ours else log) or "it has stopped"
+        else:  # the part has exited, and its start script has probably printed why
+            atoll_lines = [line for line in log.splitlines() if "atoll: " in line]
+            why = (
+                state.why or last_line(atoll_lines[-1] if atoll_lines else log) or "it has stopped"
+            )
         return EngineError(f"{who}: {why}", crash_excerpt(log, why))
 
-    def _log_of(self, name: str, num_lines: int = SEARCHED_LINES) -> str:
+    def _log_of(self, name: str, num_lines: int = NUM_SEARCHED_LINES) -> str:
+        """The last lines of a part's log; empty if its place doesn't answer."""
         with suppress(EngineError):
             return self._engine(name).logs(name, num_lines)
         return ""
@@ -452,11 +493,12 @@ class Launch:
         return self.places[self.core.parts[name].table.on]
 
 
-def _doing_of(state: PartState | None) -> str:
+def _describe_state(state: PartState | None) -> str:
+    """A word or two for a site's state. `state` is None if its place doesn't answer."""
     if state is None:
         return "no answer"
     if state.phase == "running":
-        return STAGES.get(state.node.stage, state.node.stage)
+        return STAGE_LABELS.get(state.node.stage, state.node.stage)
     if state.node.is_sent_home:
         return "sent home"
-    return PHASES.get(state.phase, state.phase)
+    return PHASE_LABELS.get(state.phase, state.phase)

@@ -1,8 +1,12 @@
-"""Packs the working folder, to be copied to the sites.
+"""Packs the user's working folder, which `atoll up` uploads to every remote machine.
 
-That means all files that Git doesn't ignore, or wouldn't if this were a repository. Python
-environments and the folders of runs are always left out: they are large, or contain a run's keys.
-So are `.env` files and what `atoll down` has fetched, unless a command or the setup names them.
+The archive has all files that Git doesn't ignore. Outside a repository, `.gitignore` files are
+applied in the same way. There are two exceptions:
+
+* Python environments, invites and Atoll's run folders are never uploaded. They are large, or
+  contain a run's keys.
+* `.env` files and folders that `atoll down` has fetched are only uploaded if a training or setup
+  command names them.
 """
 
 from __future__ import annotations
@@ -23,29 +27,37 @@ from atoll.common.protocol.invite import INVITE
 from atoll.core.settings import SettingsError
 
 MAX_BYTES = 500 * 10**6
+"""The size limit of the uploaded files together, before compression."""
 ORIGIN = "atoll.json"
-"""Says which run a model or an output folder is from."""
+"""The file in an exported model or an output folder that says which run it came from."""
 ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
-MARKERS = (INVITE, ORIGIN, *ENVIRONMENTS)
-"""A folder that contains one of these is left out."""
+"""The names by which a virtualenv and a conda environment are recognized."""
+EXCLUSION_FILES = (INVITE, ORIGIN, *ENVIRONMENTS)
+"""A folder that contains one of these names isn't uploaded (see `_is_excluded_folder`)."""
 ENV_FILE = re.compile(r"\.env(\..+)?")
 
 
-class PackedWork(NamedTuple):
-    """The working folder as a .tgz file, and the `.env` files that aren't in it."""
+class PackedFolder(NamedTuple):
+    """The working folder, ready for uploading."""
 
     packed: bytes
+    """The contents of a .tgz file."""
     withheld: list[Path]
+    """The `.env` files that were left out, so that the user can be told."""
 
 
-def pack_working_folder(folder: Path, commands: str = "") -> PackedWork:
-    """Pack the folder for sites that run `commands`. Raises SettingsError if it is too large."""
+def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
+    """Pack `folder` for uploading. Raises SettingsError if it is too large.
+
+    `commands` is the text of all training and setup commands, which is searched for file names.
+    """
     ignored, words = _ignored_in(folder), re.findall(r"[\w./-]+", commands)
     named = {Path(word) for word in words}
     sizes, withheld = {}, []
     for path in _files_in(folder, ignored, named):
         if ENV_FILE.fullmatch(path.name) and path not in named:
             withheld.append(path)
+        # A `.env` file that a command names is uploaded even if Git ignores it.
         elif folder / path not in ignored or ENV_FILE.fullmatch(path.name):
             sizes[path] = (folder / path).lstat().st_size
     if sum(sizes.values()) > MAX_BYTES:
@@ -58,11 +70,11 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedWork:
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=3) as tar:
         for path in sorted(sizes):
             tar.add(folder / path, str(path), recursive=False, filter=_without_owner)
-    return PackedWork(packed.getvalue(), withheld)
+    return PackedFolder(packed.getvalue(), withheld)
 
 
 def pack_private(files: Mapping[str, bytes]) -> bytes:
-    """A tar file of files that only their owner can read."""
+    """Build an uncompressed tar file from names and contents. The files have mode 0600."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
         for name, body in files.items():
@@ -73,17 +85,25 @@ def pack_private(files: Mapping[str, bytes]) -> bytes:
 
 
 def _ignored_in(root: Path) -> set[Path]:
-    """What Git ignores, or would ignore. In a repository, only Git knows all the rules."""
+    """The files and folders under `root` that Git ignores, or would ignore in a repository.
+
+    Git is asked first, because only Git knows all rules, such as the user's global ones.
+    """
     if shutil.which("git") is not None:
-        ask = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
-        done = subprocess.run(["git", *ask], cwd=root, capture_output=True, check=False)
-        if done.returncode == 0:
-            return {root / os.fsdecode(name) for name in done.stdout.split(b"\0") if name} - {root}
+        arguments = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
+        listing = subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
+        if listing.returncode == 0:
+            return {root / os.fsdecode(name) for name in listing.stdout.split(b"\0") if name} - {
+                root
+            }
     return set(_listed_in_gitignores(root, {}))
 
 
 def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> Iterator[Path]:
-    """What the `.gitignore` files list. `outer` has those of the folders around this one."""
+    """Yield the paths under `folder` that `.gitignore` files match.
+
+    `outer` has the rules of the parent folders, outermost first.
+    """
     specs = dict(outer)
     file = folder / ".gitignore"
     if file.is_file():
@@ -93,17 +113,23 @@ def _listed_in_gitignores(folder: Path, outer: Mapping[Path, GitIgnoreSpec]) -> 
         is_listed = False
         for base, spec in specs.items():  # the innermost file has the last word
             name = path.relative_to(base).as_posix() + ("/" if is_folder else "")
-            answer = spec.check_file(name).include
-            if answer is not None:
-                is_listed = answer
+            is_match = spec.check_file(name).include
+            if is_match is not None:
+                is_listed = is_match
         if is_listed:
             yield path
-        elif is_folder and os.access(path, os.R_OK) and not _is_left_out(path, is_named=True):
+        elif (
+            is_folder and os.access(path, os.R_OK) and not _is_excluded_folder(path, is_named=True)
+        ):
             yield from _listed_in_gitignores(path, specs)
 
 
 def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) -> Iterator[Path]:
-    """All files, except in the `skipped` folders and in those that are always left out."""
+    """Yield the files under `root` as relative paths, without entering `skipped` or excluded
+    folders.
+
+    `named` has the relative paths that the commands mention.
+    """
     for folder, folders, files in os.walk(root):
         paths = [Path(folder, name) for name in (*folders, *files)]
         kept = [
@@ -111,18 +137,22 @@ def _files_in(root: Path, skipped: Collection[Path], named: Collection[Path]) ->
             for path in paths
             if path.name not in (".git", ".atoll", "__pycache__")
             and path.suffix != ".invite"
-            and not _is_left_out(path, is_named=path.relative_to(root) in named)
+            and not _is_excluded_folder(path, is_named=path.relative_to(root) in named)
         ]
         folders[:] = [path.name for path in kept if path.name in folders and path not in skipped]
         yield from (path.relative_to(root) for path in kept if path.is_symlink() or path.is_file())
 
 
-def _is_left_out(path: Path, is_named: bool) -> bool:
-    """A fetched model travels if the command names it, so that a new run can start from it."""
-    markers = [marker for marker in MARKERS if os.path.lexists(path / marker)]
+def _is_excluded_folder(path: Path, is_named: bool) -> bool:
+    """Whether `path` is a Python environment, a run folder, or a folder that Atoll has fetched.
+
+    A fetched model isn't excluded if a command names it, so that a new run can start from it.
+    """
+    markers = [marker for marker in EXCLUSION_FILES if os.path.lexists(path / marker)]
     return bool(markers) and not (is_named and markers == [ORIGIN])
 
 
 def _without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    """Remove the local user and group from a tar entry: they mean nothing on another machine."""
     entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
     return entry
