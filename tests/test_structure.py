@@ -113,11 +113,20 @@ READERS_OF_FOREIGN_TEXT = {
 
 def test_no_code_reads_a_sentence() -> None:
     """Problems are types (`core/problems.py`), so that any message can be reworded safely."""
-    constants = {name for path in sources() for name in rules.sentence_constants(parse(path))}
+    defined = {
+        (rules.module_of(path, SOURCE), name)
+        for path in sources()
+        for name in rules.sentence_constants(parse(path))
+    }
+
+    def rule(tree: ast.Module, path: Path) -> Iterable[Complaint]:
+        seen = {rules.module_of(path, SOURCE), *(name for _, name in rules.imported_names(tree))}
+        constants = {name for module, name in defined if seen & {module, f"{module}.{name}"}}
+        return rules.reading_sentences(tree, constants)
+
     excused = {SOURCE / name for name in READERS_OF_FOREIGN_TEXT}
-    readers = {path for path in sources() if [*rules.reading_sentences(parse(path), constants)]}
-    others = sorted(readers - excused)
-    assert_none(listed(others, lambda tree, _: rules.reading_sentences(tree, constants)))
+    readers = {path for path in sources() if [*rule(parse(path), path)]}
+    assert_none(listed(sorted(readers - excused), rule))
     assert excused <= readers, "remove the files that no longer need an exception"
 
 

@@ -73,7 +73,7 @@ def whole(tensor: Tensor) -> Tensor:
 
 
 def harm(fault: str) -> None:
-    """Make the second process die, crash or dawdle in the middle of an operation, once it has joined."""
+    """Make the second process die, crash or dawdle in the middle of an operation."""
     what, method = fault.split(" in ")
     owner = Ranks if method in ("receive_into", "send") else ModelShard
     honest = getattr(owner, method)

@@ -4,7 +4,7 @@ Atoll's messages use their own gloo groups and host memory, so they never wait f
 three kinds:
 
     while joining      `exchange` and `agreed`: blocking, in all processes together
-    at each boundary   every process sends a `Status`. The statuses are gathered during the
+    at each boundary   every process sends a `RankStatus`. The statuses are gathered during the
                        next training step, and read after it
     in the background  `send` and `receive`, between the first process and each of the others
 
@@ -59,7 +59,7 @@ log = logging.getLogger("atoll.learner")
 T = TypeVar("T")
 
 
-class Status(NamedTuple):
+class RankStatus(NamedTuple):
     """What each process tells the others at a boundary (between two steps).
 
     The fields from `stop` on are only read from the first process, except that any process may
@@ -188,14 +188,14 @@ class Ranks:
 
     # ------------------------------------------------------------ at boundaries
 
-    def start_gather(self, status: Status) -> None:
+    def start_gather(self, status: RankStatus) -> None:
         """Start gathering the statuses of all processes, without waiting."""
         self._num_gathers += 1
         status.pack(self._views[0])
         # `dist.all_gather` would take twice as long.
         self._work = self._status_group.allgather([self._statuses], [self._own_status])
 
-    def finish_gather(self) -> list[Status]:
+    def finish_gather(self) -> list[RankStatus]:
         """Wait for the last `start_gather`, and return the statuses by rank; empty if none is
         open.
         """
@@ -207,7 +207,8 @@ class Ranks:
         work.wait()
         statuses = [_STATUS.unpack(view) for view in self._views[1:]]
         return [
-            Status._make((*numbers, _text(code), _text(text))) for *numbers, code, text in statuses
+            RankStatus._make((*numbers, _text(code), _text(text)))
+            for *numbers, code, text in statuses
         ]
 
     def _wait(self, work: dist.Work) -> None:

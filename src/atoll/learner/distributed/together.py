@@ -1,9 +1,9 @@
 """Keeps the processes of one learner in step, so that all do the same cuts and installs together.
 
-At each boundary (between two optimizer steps), every process sends a `Status` that says how many
-operations it is ready to do, and reads the statuses from the previous boundary. If an operation was
-ready in every process then, they all do it now. Because the statuses are one step old, no process
-waits longer than it already does for the training loop's collectives.
+At each boundary (between two optimizer steps), every process sends a `RankStatus` that says how
+many operations it is ready to do, and reads the statuses from the previous boundary. If an
+operation was ready in every process then, they all do it now. Because the statuses are one step
+old, no process waits longer than it already does for the training loop's collectives.
 
 The run's progress and the decision to stop come from the same statuses, so all processes agree on
 them too.
@@ -26,7 +26,7 @@ from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operation, Operations
-from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, Status
+from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, RankStatus
 from atoll.learner.driver import Channel, Crossed, LearnerDriver, StepReport
 from atoll.learner.errors import LearnerOverError
 
@@ -35,7 +35,7 @@ MIN_PATIENCE_S = 5.0
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
-"""The values of `Status.end`. `CRASHED` means that one of Atoll's threads has raised."""
+"""The values of `RankStatus.end`. `CRASHED` means that one of Atoll's threads has raised."""
 _PROGRESS = msgspec.json.Decoder(RunProgress)
 
 
@@ -69,7 +69,7 @@ class Together:
         self._num_done = 0
         self._num_steps = 0
         self._out_of_step, self._raise_at_step = "", 0
-        self._statuses: list[Status] = []
+        self._statuses: list[RankStatus] = []
 
     def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
         """Count the optimizer's steps, to notice when processes are out of step."""
@@ -203,7 +203,7 @@ class Together:
             self.driver.wait_until_ended(limit_s)
         self.operations.stop(limit_s if is_in_order else 0.1)
 
-    def _apply_statuses(self, statuses: Sequence[Status]) -> None:
+    def _apply_statuses(self, statuses: Sequence[RankStatus]) -> None:
         """Update `channel` and the totals from the statuses of all processes."""
         channel, first = self.channel, statuses[0]
         # All processes have to be at the same step. Otherwise their parameters differ.
@@ -233,7 +233,7 @@ class Together:
         if self._out_of_step and self._num_steps >= self._raise_at_step:
             raise LearnerOverError(self._out_of_step)
 
-    def _own_status(self, report: StepReport, is_closing: bool, stop: bool) -> Status:
+    def _own_status(self, report: StepReport, is_closing: bool, stop: bool) -> RankStatus:
         num_ready = self._num_done + len(self.operations.ready)
         own = self._local_channel
         cause, over = own.cause, own.over
@@ -243,7 +243,7 @@ class Together:
         elif over is not None:
             end = FAILED if own.failed else ENDED
             code, text = over.code, over.sentence
-        return Status(
+        return RankStatus(
             num_ready=num_ready,
             num_steps=self._num_steps,
             tokens=report.tokens,
