@@ -39,7 +39,8 @@ setting `data`. A run only grows for a late site whose data is declared."""
 def holding_the_model(kind: type[Classifier], num_classes: tuple[int, ...]) -> dict[str, list[int]]:
     """The accuracy if a site dies half-way. Without the hold, it loses its share."""
     task, row = kind(), Row(kind, num_classes, DIES)
-    split, sharing = Split(kind.name, len(num_classes), False, "equal", num_classes), shares.sharing
+    split = Split(kind.name, len(num_classes), False, "equal", num_classes)
+    sharing = shares.sites_with_shares
 
     def sharing_if_here(state: WorkloadState, run: RunSettings) -> dict[str, TrustedSite]:
         here = (*state.view.roster.names(LIVE), *state.view.roster.names(BUSY))
@@ -49,7 +50,7 @@ def holding_the_model(kind: type[Classifier], num_classes: tuple[int, ...]) -> d
         return [round(together(task, row, split, seed)["all"]) for seed in range(NUM_SEEDS)]
 
     usual = scores()
-    with patch.object(shares, "sharing", sharing_if_here):
+    with patch.object(shares, "sites_with_shares", sharing_if_here):
         return {"with": usual, "without": scores()}
 
 

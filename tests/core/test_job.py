@@ -87,6 +87,6 @@ def test_changes_give_the_rate_as_it_is_applied_and_name_sites_that_differ(
         for name, files in (("a", ""), ("b", "it writes elsewhere"))
     }
     lines = lines_of(sites)
-    assert [line.split()[0] for line in lines] == ["steps", "rate", "data", "model", "job", "files"]
+    assert [line.split()[0] for line in lines] == ["steps", "lr", "data", "model", "job", "files"]
     assert "about 50 at each" in lines[0] and said in lines[1] and "b: it writes" in lines[5]
     assert 'training = "supervised"' in lines[4] and "[job]" in lines[4]

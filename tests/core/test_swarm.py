@@ -186,11 +186,11 @@ def test_deliberate_bug_is_found(plant: Plant, word: str, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_data_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    counted = shares.counted
+    weigh = shares.weigh
 
     def forgetful(*arguments: Any) -> Any:
-        parts, leads = counted(*arguments)
+        parts, leads = weigh(*arguments)
         return parts, tuple((data, 0.0) for data, _ in leads)
 
-    monkeypatch.setattr(shares, "counted", forgetful)
+    monkeypatch.setattr(shares, "weigh", forgetful)
     assert any("ran ahead" in run_seed(seed, faults_s=120.0).failure for seed in WITH_SHARES)

@@ -284,7 +284,7 @@ class LaunchCore:
 
     def needed(self, due: Collection[Part]) -> list[Part]:
         """The `due` parts, without unchanged sites that the syncer lists as finished
-        (`loops.spare`).
+        (`loop_seats.sites_to_leave_stopped`).
         """
         spare = {*self._unchanged(due)} & {*self.status.get("finished", ())}
         return [part for part in due if part.name not in spare]

@@ -65,7 +65,7 @@ def test_samples_from_different_places_are_not_compared() -> None:
     assert not stopped(run) and "unknown" in run.core.status()["findings"][1]
     report(run, "a", "moor", 16)
     assert run.core.status()["findings"] == [
-        "the model has received 256 rows at a, 256 rows at b",
+        "the model has received 256 samples at a, 256 samples at b",
         "the sites' batches differed, as they should (1 compared)",
     ]
 
@@ -94,4 +94,4 @@ def test_work_of_a_life_that_ended_unheard_counts_as_trained() -> None:
     run.join("a", REEFS)
     report(run, "a")
     status = run.core.status()
-    assert status["trained"] == 96 and "256 rows at a" in status["findings"][0]
+    assert status["trained"] == 96 and "256 samples at a" in status["findings"][0]

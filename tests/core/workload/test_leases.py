@@ -16,7 +16,7 @@ from atoll.core.workload.leases import LeaseBook
 
 def granted(book: LeaseBook, life: int, span: int = 1) -> int:
     """Grant a lease and save it. Returns its first block."""
-    lease = book.grant(life, span, takes_rests=span == 1)
+    lease = book.grant(life, span, takes_leftovers=span == 1)
     book.saved(lease.number, life, lease.blocks)
     return lease.block
 

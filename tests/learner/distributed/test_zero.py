@@ -74,7 +74,7 @@ def test_model_learns_from_a_sharded_and_a_plain_site(islands: Islands, how: str
         saved = load_file(islands.home / "saved" / "model.safetensors")
         assert all(torch.equal(saved[n], each.to(saved[n].dtype)) for n, each in merged.items())
     if "fsdp" in how:
-        assert "a step has 32 of the config's 64 rows" in (islands.home / "a-0.log").read_text()
+        assert "a step has 32 of the config's 64 samples" in (islands.home / "a-0.log").read_text()
 
 
 @pytest.mark.parametrize("stage", "23")

@@ -24,7 +24,18 @@ from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, BUSY, FINISHING, INITIAL, LIVE, TRAINING, Outcome
 from atoll.core.syncer.state import SyncerState
 from atoll.core.wording import enumerated
-from atoll.core.workload import batch_check, extent, ledger, loops, progress, shares, verdict
+from atoll.core.workload import (
+    batch_check,
+    extent,
+    late_data,
+    ledger,
+    loop_seats,
+    loops,
+    progress,
+    share_status,
+    shares,
+    verdict,
+)
 from atoll.core.workload.changes import SiteChanges, lines_of
 from atoll.core.workload.orders import progress_for
 
@@ -98,7 +109,7 @@ class CoreStatus(TypedDict, total=False):
     by_shares: bool
     """Whether each site's data gets a fixed share of the model (`workload/shares.py`)."""
     bad_fit: str
-    """See `shares.bad_fit`."""
+    """See `share_status.bad_fit_warning`."""
     changes: list[str]
     """What Atoll changes in the sites' training (`core/workload/changes.py`)."""
     findings: list[str]
@@ -107,9 +118,9 @@ class CoreStatus(TypedDict, total=False):
     """Once the run has ended: what to expect of its model, if it was short (`quality.py`)."""
     site_warnings: list[str]
     """Warnings about loops that won't run to their end, and about very long evaluations."""
-    seen: dict[str, shares.Seen]
+    seen: dict[str, share_status.Seen]
     shares_left_s: float | None
-    """See `shares.left_s`."""
+    """See `share_status.left_s`."""
     leases_held: int
     """How many assignments of shared data (*leases*) the sites have at present."""
     repeated_items: int
@@ -123,7 +134,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     roster, book = state.roster, state.workload.leases
     trained = batch_check.trained_tokens(state.workload)
     interval_why = intervals.explanation(state.interval, settings.H)
-    bad_fit = shares.bad_fit(state.workload, run)
+    bad_fit = share_status.bad_fit_warning(state.workload, run)
     pause, waiting = _pause_or_wait(state, settings, run)
     if state.stopped_why:
         waiting = problems.decode(state.stopped_problem) or problems.SameForAll(state.stopped_why)
@@ -134,7 +145,7 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         or _too_few_remark(state, settings, run)
         or _downloading_remark(state)
         or bad_fit
-        or shares.slowed_by(state.workload, settings, run)
+        or share_status.describe_slowest_data(state.workload, settings, run)
         or interval_why
     )
     count, skipped = ledger.count(state.workload, settings, run), state.workload.length.skipped(run)
@@ -144,7 +155,9 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
     length = skipped + count.whole.due + count.unseen_due
     final_tokens = _final_tokens(state, run, count)
     share_trained = progress.shown(state.workload, run, count)
-    loop_warnings = [loops.warning_for(state.workload, run, member) for member in state.trusted()]
+    loop_warnings = [
+        loop_seats.warning_for(state.workload, run, member) for member in state.trusted()
+    ]
     return {
         "run": run.run,
         "epoch": state.epoch,
@@ -175,21 +188,21 @@ def status_of(state: SyncerState, settings: ProtocolSettings, run: RunSettings) 
         "merged_steps": _in_steps(state, run, merged_amount),
         "budget_steps": _in_steps(state, run, length),
         "share_merged": min(
-            1.0, shares.share_counted(state.workload) * state.merged / max(1, trained)
+            1.0, share_status.share_counted(state.workload) * state.merged / max(1, trained)
         ),
         "share_trained": share_trained,
         "share_in_model": min(1.0, (skipped + count.merged) / length) if length else 0.0,
         "left_tokens": final_tokens * (1 - share_trained) * length / max(1, length - skipped),
         "share_done": _share_done(state, run, count),
-        "counting": shares.choice(state.workload, run),
+        "counting": share_status.describe_weighting(state.workload, run),
         "by_shares": shares.are_in_force(state.workload, run),
         "bad_fit": bad_fit,
         "changes": _changes(state, settings, run),
         "findings": batch_check.findings(state.workload),
         "outlook": extent.remarks(state.workload, settings, run),
         "site_warnings": [*filter(None, loop_warnings), *stalls.long_pauses(state, run)],
-        "seen": shares.seen(state.workload, settings, run),
-        "shares_left_s": shares.left_s(state.workload, settings, run),
+        "seen": share_status.seen(state.workload, settings, run),
+        "shares_left_s": share_status.left_s(state.workload, settings, run),
         "leases_held": total(map(len, book.by_life.values())),
         "repeated_items": book.repeats,
         "data_pass": book.epoch,
@@ -262,9 +275,9 @@ def _away_remark(state: SyncerState) -> str:
 
 def _too_few_remark(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """A remark if fewer than M sites have joined. That may be intended, so it isn't a warning."""
-    if shares.is_half_reached(state.workload, settings, run):
+    if late_data.is_half_reached(state.workload, settings, run):
         left_s = state.new_site_s + run.max_away_s - state.now_s
-        return shares.HALF_KEPT.format(math.ceil(left_s))
+        return late_data.HALF_KEPT.format(math.ceil(left_s))
     if len(state.processes) < settings.M:
         return f"{len(state.processes)} of {settings.M} expected sites have joined so far"
     return ""

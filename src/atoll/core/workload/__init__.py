@@ -1,15 +1,20 @@
-"""The user's job: which data each site trains on, at which learning rate, and for how long.
+"""The workload: which data each site trains on, at which learning rate, and for how long.
 
-    who may join      joining.py, datasets.py (is it the same data?), batch_check.py (same batches?)
-    who is expected   absences.py, seats.py
-    who reads what    leases.py (batches), slices.py (parts of batches), loops.py (plain loops)
-    what work counts  merges.py, shares.py (non-IID data), iid.py (detects that)
-    learning rate     learning_rate.py
-    when it is over   length.py (what is due), progress.py, ledger.py (the count), verdict.py
-    for people        changes.py, extent.py
+The syncer's core has two halves. The *method* (`core/method/`) runs rounds and merges. This package
+knows about the user's *job*, which is the training as one machine would run it.
 
-`workload.py` answers the method's questions (`method/interface.py`) with these modules. They share
-one state (`state.py`), which the log's records change (`records.py`).
+    who may join       joining.py, datasets.py, batch_check.py, loop_conflicts.py
+    who is expected    absences.py, seats.py
+    who reads what     leases.py (whole batches), slices.py (parts of batches)
+    plain loops        loops.py, loop_seats.py, loop_steps.py
+    what work counts   merges.py; for non-IID data iid.py, shares.py, late_data.py
+    learning rate      learning_rate.py
+    what sites hear    orders.py
+    when it is over    length.py, progress.py, ledger.py, verdict.py
+    what users see     changes.py, extent.py, share_status.py
+
+Start with `workload.py`, which answers the method's questions (`method/interface.py`) with these
+modules. They share one state (`state.py`), which the log's records change (`records.py`).
 
 `dealing.py`, `order.py` and `lease_reader.py` run at a site, and pick its samples.
 """

@@ -1,21 +1,17 @@
-"""Which sites the run still expects: those that are missing, replaced, finished or retired.
+"""Tracks which sites the run still expects, and records when a site is missing, replaced or done.
 
-The run expects every site that has joined to stay until the site's loop ends on
-its own, somebody retires the site, or a new site replaces it. Until then a site that is gone is
-missing, and the run is degraded. An example: a, b and c train, and b's machine fails permanently.
+The run expects every site that has joined to stay until its training loop ends, the user removes
+it, or a new site replaces it. Otherwise a site that is gone is *missing*, and the run is shown as
+degraded. For example, a, b and c are training, and b's machine fails:
 
     b comes back, however late            nobody is missing
-    somebody types `atoll remove RUN b`   nobody is missing; two sites are expected
+    the user types `atoll remove RUN b`   nobody is missing; two sites are expected
     d joins, under a new name             d replaces b
 
-The last rule is for rented machines, which get a new name each time. Without it a fleet of eight
-would soon have dozens of missing sites. The site that has been missing longest is replaced first.
-If d joins while b is only away, it replaces b when b's life ends. A guest can't replace a trusted
-site, and no site can replace one whose non-IID data is known to be different. With non-IID data, a
-site whose loop has ended is missing too, because the run still needs its data.
+The last rule is for rented machines, which get a new name each time. Without it, a fleet of eight
+would soon have dozens of missing sites. `may_replace` has the exceptions.
 
-If fewer than M sites have joined so far, the run is still healthy, since it may be meant to be
-smaller. The status says how many have joined.
+The functions here only decide, and write records to the log. `records.py` applies those records.
 """
 
 from __future__ import annotations
@@ -30,22 +26,26 @@ from atoll.core.plans import Plan
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, GAVE_UP, INITIAL, RETIRED, TRAINING
-from atoll.core.workload import loops, shares
+from atoll.core.workload import loop_seats, loop_steps, shares
 from atoll.core.workload.seats import LoopEnd
 from atoll.core.workload.state import WorkloadState
 
 
 def may_replace(state: WorkloadState, new: str, old: str) -> bool:
-    """Whether a new site can stand in for a missing one, as far as anybody can tell."""
-    ours, theirs = state.sites.get(new), state.sites.get(old)
-    if old in state.listed:  # the user still has that site
+    """Whether site `new` can stand in for the missing site `old`.
+
+    A guest (an untrusted site) can't replace a trusted site. With non-IID data, their fingerprints
+    must match.
+    """
+    new_site, old_site = state.sites.get(new), state.sites.get(old)
+    if old in state.listed:  # `atoll up` has started it, so the user still wants it
         return False
-    if theirs is None:  # a guest is missing
+    if old_site is None:  # a guest is missing
         return True
-    if ours is None:  # nothing is merged with guests alone, so the run still needs that site
+    if new_site is None:  # the new site is a guest, and nothing is merged with guests alone
         return False
     has_non_iid_data = any(fragment.leads for fragment in state.view.fragments)
-    return not has_non_iid_data or ours.fingerprint == theirs.fingerprint
+    return not has_non_iid_data or new_site.fingerprint == old_site.fingerprint
 
 
 def expects_a_site_back(state: WorkloadState, run: RunSettings) -> bool:
@@ -66,7 +66,12 @@ def departure(
     since_s: float,
     out: Recorder,
 ) -> Fields:
-    """The fields of a record that say whether a departing site is missed, or who replaces it."""
+    """The fields of a `departed` record: whether the site is now missing, or which site replaces
+    it.
+
+    `has_left` is true if the site said goodbye, and false if it was lost. `since_s` is when it went
+    away.
+    """
     is_done = has_left and member.said.is_done
     # Non-IID data is still needed, even if its site thinks that it is done.
     has_share = shares.are_in_force(state, run) and member.name in state.sites
@@ -79,7 +84,7 @@ def departure(
 
 
 def _heir_of(state: WorkloadState, lost: MemberView, since_s: float) -> str:
-    """The site that replaces a lost one, if any: a new site that joined while it was away."""
+    """The new site that joined while `lost` was away, and replaces it; empty if there is none."""
     for candidate in state.view.roster.everybody():
         is_free = candidate.came_s > since_s and not state.life_of(candidate).in_place_of
         if is_free and may_replace(state, candidate.name, lost.name):
@@ -95,13 +100,15 @@ def record_command(
     was_member: bool,
     out: Recorder,
 ) -> None:
-    """Record what the user or a supervisor has said about sites."""
+    """Log a command from the user or a site's supervisor, such as "remove b" or "b has
+    finished".
+    """
     match command:
         case ev.Listed(sites, has_own_data):
             fields = {"sites": " ".join(sites)}
             if has_own_data:
                 fields["has_own_data"] = "yes"
-            if spare := loops.spare(state, settings, run, sites):
+            if spare := loop_seats.sites_to_leave_stopped(state, settings, run, sites):
                 fields["spare"] = " ".join(spare)
             out.record("listed", fields, Reason("listed", "the sites are starting"), wait=False)
         case ev.Finished(name, steps):
@@ -126,12 +133,14 @@ def loop_ended(
     num_unsent_steps: int,
     out: Recorder,
 ) -> None:
-    """A site has left because its loop has ended. Its command may still fail."""
+    """Log that a plain loop has ended. The end is unconfirmed, because its script may still
+    fail.
+    """
     if not state.length.ends_with_loops(run):
         return
     steps = member.own_steps
     # A script may overwrite its weights after its loop, as with an EMA, and then can't send its
-    # last round. If only the loop's end shows its length, that round isn't part of it.
+    # last round. If the loop has no planned length, leave those steps out of its length.
     if not state.plan_of(member).job.total_steps:
         steps -= min(num_unsent_steps, settings.H)
     _record_end(state, settings, run, member.name, steps, out, is_confirmed=False)
@@ -146,21 +155,25 @@ def _record_end(
     out: Recorder,
     is_confirmed: bool,
 ) -> None:
+    """Log that a site's loop ended after `steps` steps, unless the log already says so.
+
+    `is_confirmed` means that the site's command has exited successfully.
+    """
     seat = state.seats.of(name)
     if seat is None or name not in state.sites or state.view.phase not in (INITIAL, TRAINING):
         return
-    has_same_end = seat.end is None or seat.end.is_confirmed or not is_confirmed
-    if state.sites[name].has_finished and has_same_end:
+    confirms_end = is_confirmed and seat.end is not None and not seat.end.is_confirmed
+    if state.sites[name].has_finished and not confirms_end:
         return
     if state.length.ends_with_loops(run):
-        end = loops.end_of(state, name, steps, is_confirmed)
-        # A seat's first end says how long its loop is, unless this one shows it to be early.
+        end = loop_steps.end_of(state, name, steps, is_confirmed)
+        # Keep the seat's first end, unless that was early and this loop ran its planned length.
         if seat.end is not None and (end.is_early or not seat.end.is_early):
             end = replace(seat.end, is_confirmed=seat.end.is_confirmed or is_confirmed)
     else:
         # A trainer that saw no gain because merging was paused hasn't really stopped early.
         is_paused = any(
-            _pauses_merging(state, each) for each in shares.absent(state, settings, run)
+            _pauses_merging(state, each) for each in shares.absent_sites(state, settings, run)
         )
         is_early = _has_stopped_early(seat.plan, steps) and not is_paused
         end = LoopEnd(0.0, 0, is_early, is_confirmed=True)
@@ -171,14 +184,14 @@ def _record_end(
 
 
 def _has_stopped_early(plan: Plan, steps: int) -> bool:
-    """Whether a trainer has decided to stop. One that has only run out of steps hasn't."""
+    """Whether a trainer chose to stop, as with early stopping, instead of running out of steps."""
     own_lengths = plan.job.total_steps, plan.assignment.steps
     has_run_out = steps in own_lengths or plan.job.steps_done + steps in own_lengths
     return all(own_lengths) and not (plan.job.ends_itself or has_run_out)
 
 
 def _pauses_merging(state: WorkloadState, absent: str) -> bool:
-    """Whether merges wait for this absent site. They don't if it has stopped early too."""
+    """Whether merging is paused for this absent site. It isn't if that site also stopped early."""
     missing, seat = state.missing.get(absent), state.seats.of(absent)
     has_ended = missing is not None and missing.is_done and not missing.has_given_up
     return not has_ended or (seat is not None and seat.end is not None and not seat.end.is_early)

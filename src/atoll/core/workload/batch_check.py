@@ -1,16 +1,16 @@
-"""Sites mustn't train on the same batches. This compares what their models have received.
+"""Stops sites that train on the same batches, which would waste their work.
 
-Each trusted site sends checksums of a few samples of its inputs (`learner/adapter/inputs.py`). All
-sites take their samples at the same places, counted in batches since they joined:
+Each trusted site sends checksums of its model's inputs (`learner/adapter/inputs.py`). A checksum
+covers a *window* of 16 batches. All sites use the same windows, counted since they joined:
 
-    sample   a      b      c
-    0        3f1c   b702            a and b differ: the check has passed once
-    16       90aa   41d9
-    0                      3f1c     c has joined, and reads what a read. Only c is stopped
+    first batch   a      b      c
+    0             3f1c   b702            a and b differ, as they should
+    16            90aa   41d9
+    0                           3f1c     c joins, and reads what a read: only c is stopped
 
-If the very first comparison fails, all sites are stopped, because that only costs a minute. The
-check can't see through noise or augmentation, or compare batches of different sizes. So a passed
-comparison only shows that two sites' inputs weren't identical.
+If the run's very first comparison fails, all sites are stopped, because a restart costs little
+then. The check can't see through noise or augmentation, or compare batches of different sizes. So
+different checksums only show that two sites' inputs weren't identical.
 """
 
 from __future__ import annotations
@@ -24,42 +24,44 @@ from atoll.core.states import FINISHING
 from atoll.core.wording import enumerated
 from atoll.core.workload.state import WorkloadState
 
-MOST_SAMPLES = 64
-"""A site's samples become rarer and rarer, so no run has more."""
+MOST_CHECKSUMS = 64
+"""How many checksums are kept for a site. The gaps between windows double, so no run has more."""
 
 
 def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejection | None:
-    """Stop sites that train on the same batches: all at the run's start, or else the newer one."""
+    """Check a site's newest report. Returns whom to stop, if it has the batches of another site."""
     twin = _find_twin(state, member)
     if twin is None or run.allow_duplicate_work or state.view.phase in (FINISHING, ENDED):
         return None
     newer = max(member, twin, key=lambda each: each.incarnation)
-    # A very short run may be over half done by its first comparison.
-    is_first_sample = len(state.life_of(member).samples) == len(state.life_of(twin).samples) == 1
-    is_new = not any(site.earlier_tokens for site in state.sites.values())
-    is_early = (state.is_in_first_half or (is_first_sample and is_new)) and not state.num_compared
+    # A very short run may be more than half done by its first comparison.
+    is_first_window = len(state.life_of(member).samples) == len(state.life_of(twin).samples) == 1
+    is_new_run = not any(site.earlier_tokens for site in state.sites.values())
+    is_at_start = state.is_in_first_half or (is_first_window and is_new_run)
+    is_early = is_at_start and not state.num_compared
     reason = Reason.of("same_batches", problems.SameBatches(*sorted([member.name, twin.name])))
     return Rejection(newer.name, reason, stops_all=is_early and newer.name in state.length.founders)
 
 
 def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
-    """Take in a learner's newest report. Returns a site that has trained on the same batches."""
+    """Store a site's newest counts and checksum. Returns another site with the same checksum."""
     site, received = state.sites.get(member.name), member.said.received
     if site is None:  # a guest could lie to get a trusted site stopped
         return None
     site.process_rows = received.num_samples
     site.process_tokens = member.said.tokens_before + member.tokens
-    samples = state.life_of(member).samples
-    if not received.checksum or received.window in samples or len(samples) >= MOST_SAMPLES:
+    checksums, window = state.life_of(member).samples, received.window
+    if not received.checksum or window in checksums or len(checksums) >= MOST_CHECKSUMS:
         return None
-    is_of_earlier_life = member.said.steps_before > 0 and not samples
-    samples[received.window] = "" if is_of_earlier_life else received.checksum
-    # Slices may overlap on purpose. And when a life ends, its batches are dealt to other sites.
+    is_of_earlier_life = member.said.steps_before > 0 and not checksums
+    checksums[window] = "" if is_of_earlier_life else received.checksum
+    # Equal batches are expected in two cases: slices of a small batch overlap on purpose, and the
+    # batches that a site read before it lost its place and rejoined were dealt to other sites.
     if state.loops.have_overlapped or is_of_earlier_life:
         return None
     num_compared = 0
     for other in state.view.trusted():
-        checksum = state.life_of(other).samples.get(received.window, "")
+        checksum = state.life_of(other).samples.get(window, "")
         if other is member or _salt_of(checksum) != _salt_of(received.checksum):
             continue
         if checksum == received.checksum:
@@ -70,14 +72,12 @@ def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
 
 
 def _salt_of(checksum: str) -> str | None:
-    """Samples with different salts always differ, which shows nothing
-    (`learner/adapter/inputs.py`).
-    """
+    """The salt that a checksum starts with. Checksums are only comparable if their salts match."""
     return checksum.rpartition("-")[0] if checksum else None
 
 
 def trained_tokens(state: WorkloadState) -> int:
-    """All that was trained, also while a site was cut off for so long that its life ended."""
+    """All tokens that were trained, including those of sites that were cut off from the run."""
     sites = state.sites.values()
     return max(
         state.view.trained, total(site.earlier_tokens + site.process_tokens for site in sites)
@@ -85,12 +85,12 @@ def trained_tokens(state: WorkloadState) -> int:
 
 
 def findings(state: WorkloadState) -> list[str]:
-    """What was observed, for people."""
-    rows = {name: site.earlier_rows + site.process_rows for name, site in state.sites.items()}
-    counts = [f"{count:,} rows at {name}" for name, count in sorted(rows.items()) if count]
+    """Lines for the run's summary: the samples at each site, and how the comparisons went."""
+    samples = {name: site.earlier_rows + site.process_rows for name, site in state.sites.items()}
+    counts = [f"{count:,} samples at {name}" for name, count in sorted(samples.items()) if count]
     lines = [f"the model has received {enumerated(counts)}"] if counts else []
     if count := state.num_compared:
         lines.append(f"the sites' batches differed, as they should ({count:,} compared)")
-    elif len(rows) > 1:
+    elif len(samples) > 1:
         lines.append("whether the sites' batches differ is unknown: none could be compared")
     return lines

@@ -1,16 +1,19 @@
-"""Everything that Atoll changes in a site's training, in a few lines.
+"""Describes to the user everything that Atoll changes in a site's training.
 
-A site prints its own lines at its first step. The syncer words the same for all sites, and
-`atoll up` and the page show that:
+A site prints its own lines at its first step. The syncer builds the same lines for all sites, and
+`atoll up` and the dashboard show those. Each line starts with its subject:
 
-    batch  the accumulation is divided by 4, so a step has 8 of the config's 32 rows
+    batch  the accumulation is divided by 4, so a step has 8 of the config's 32 samples
     steps  about 120 at each site for the run's 120, if the 4 sites do equal shares
-    rate   1.4 times the config's, so up to 0.00028 in place of 0.0002
+    lr     1.4 times the config's, so up to 0.00028 in place of 0.0002
     data   the sites share out the loader's batches. The script's seed is replaced
-    model  it received 8 rows in the first step
+    model  it received 8 samples in the first step
     files  b: it writes to out-b, because a writes to out
     job    training = "supervised". To correct that, ...
     expect this run is short for 4 sites. With 120 steps and 19 merges, ...
+
+This file decides nothing. It words the site's `Plan` (its job, and what `core/job.py` assigned to
+it) and the run's latest `RunProgress`.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from atoll.core.wording import enumerated
 HEADING = "what Atoll changes in this training"
 TURN_OFF = "[run] divide_batch = false in a run file turns this off"
 SMALL_SLICES = (
-    "Layers such as BatchNorm only see the slice: with 8 rows, a model has lost up to a quarter "
+    "Layers such as BatchNorm only see the slice: with 8 samples, a model has lost up to a quarter "
     "of its gain"
 )
 NOT_COUNTED = (
@@ -41,6 +44,7 @@ FIXED_PARTS: Mapping[BatchRule, str] = {
     "marked": "the script's whole loop at each site, which saves no time if that counts epochs",
     "shortened": "each site runs its own, shorter loop",
 }
+"""The `steps` line for loops whose work was divided by placeholders, by `Assignment.batch`."""
 FIXED_PART = "The slowest site sets the time, and nobody makes up for one that is lost"
 WHY_WHOLE: Mapping[BatchRule, str] = {
     "sliced": 'no other site is known to have the same data ([run] data = "same" says so)',
@@ -51,37 +55,43 @@ WHY_WHOLE: Mapping[BatchRule, str] = {
     "no_divisor": "its accumulation of {job.accumulation} can't be divided among the sites",
     "own_length": "the run has a length of its own, so the sites divide its steps",
     "guest": "it is a guest",
-    "no_loader": "the loop doesn't read one DataLoader whose rows can be chosen",
-    "too_small": "a batch of {job.data.batch_size} can't give two slices of {job.least_rows} rows",
+    "no_loader": "the loop doesn't read one DataLoader whose samples can be chosen",
+    "too_small": (
+        "a batch of {job.data.batch_size} can't give two slices of {job.least_rows} samples"
+    ),
 }
+"""Why a site's batch isn't divided, by `Assignment.batch`. Format the text with `job`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SiteChanges:
-    """A site's plan, and what the run has told it."""
+    """What Atoll changes at one site, from its plan and from what the run has told it."""
 
     plan: Plan | None
     run: RunProgress
     num_sites: int
     received: Received = NOTHING
+    """What the site's model was seen to receive."""
 
     def by_subject(self) -> dict[str, str]:
-        """A sentence for each subject that has one."""
+        """The text of each line by its subject, such as "batch". Empty lines are left out."""
         plan = self.plan
-        if plan is None:  # it only shares the steps
-            sentences = {"rate": self._rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
+        if plan is None:  # the site joined without stating a job
+            sentences = (
+                {"lr": self._learning_rate(Plan())} if self.run.scaling.rate_factor != 1 else {}
+            )
         else:
-            sentences = self._of_plan(plan)
+            sentences = self._describe_plan(plan)
         if is_short(self.run.extent):
             sentences["expect"] = outlook(self.run.extent)
         return {subject: text for subject, text in sentences.items() if text}
 
-    def _of_plan(self, plan: Plan) -> dict[str, str]:
+    def _describe_plan(self, plan: Plan) -> dict[str, str]:
         facts = filter(None, [plan.remarks.guesses, f'training = "{plan.job.training}"'])
         return {
             "batch": self._batch(plan),
             "steps": self._steps(plan),
-            "rate": self._rate(plan),
+            "lr": self._learning_rate(plan),
             "data": self._data(plan),
             "model": self._model(),
             "files": plan.remarks.files,
@@ -92,12 +102,12 @@ class SiteChanges:
         job, assignment = plan.job, plan.assignment
         if self.run.part != WHOLE:
             size = job.data.batch_size
-            rows = len(self.run.part.of(range(size), job.least_rows))
+            samples = len(self.run.part.of(range(size), job.least_rows))
             cost = f". {SMALL_SLICES}" if job.least_rows > MIN_SLICE_SAMPLES else ""
-            return f"a slice of {rows} of the {size} rows in each batch ({TURN_OFF}){cost}"
+            return f"a slice of {samples} of the {size} samples in each batch ({TURN_OFF}){cost}"
         if assignment.batch in PLACEHOLDER_RULES:
-            marked = f"a mark in the command has divided it by {assignment.division}"
-            return marked if assignment.division > 1 else "as in the command"
+            divided = f"a placeholder in the command has divided it by {assignment.division}"
+            return divided if assignment.division > 1 else "as in the command"
         why_whole = WHY_WHOLE.get(assignment.batch, "").format(job=job)
         if assignment.ends_itself:
             return f"whole, so no time is saved: {why_whole}"
@@ -108,7 +118,7 @@ class SiteChanges:
         text = f"the {what} is divided by {assignment.division}"
         if job.data.num_rows:  # a stream's steps may be counted in tokens
             whole = assignment.step_size * assignment.division
-            text += f", so a step has {assignment.step_size:,} of the config's {whole:,} rows"
+            text += f", so a step has {assignment.step_size:,} of the config's {whole:,} samples"
         return f"{text} ({TURN_OFF}){advice}"
 
     def _steps(self, plan: Plan) -> str:
@@ -129,7 +139,7 @@ class SiteChanges:
         each = f"if the {self.num_sites} sites do equal shares"
         return f"about {own_steps:,} at each site for {steps}, {each}"
 
-    def _rate(self, plan: Plan) -> str:
+    def _learning_rate(self, plan: Plan) -> str:
         own, (factor, power, _, beta2_power) = plan.job.learning_rate, self.run.scaling
         if factor == 1 and beta2_power < 1 and plan.job.optimizer == "adam":
             beta2 = scaled_beta2(0.95, beta2_power)
@@ -145,35 +155,35 @@ class SiteChanges:
             text += f", {word} up to {peak:.3g} in place of {own:.3g}"
         if power > 1 and plan.job.optimizer == "adam":
             text += f". Adam's beta1 is raised to the power {power:g}"
-        return f"{text}. The trainer's logs show the config's rate"
+        return f"{text}. The trainer's logs show the config's learning rate"
 
     def _model(self) -> str:
-        """The only line that is observed."""
+        """The `model` line. Unlike the others, it reports what was observed and not planned."""
         if not self.received.first_step_samples:
             return "what it receives is unknown, so Atoll can't check the sites' batches"
-        rows = self.received.first_step_samples
+        samples = self.received.first_step_samples
         later = ", before slices began" if self.run.part != WHOLE else ""
-        return f"it received {rows:,} row{'s' * (rows > 1)} in the first step{later}"
+        return f"it received {samples:,} sample{'s' * (samples > 1)} in the first step{later}"
 
     def _data(self, plan: Plan) -> str:
         reading = plan.assignment.reading
         if self.run.adds_up:
             order = 'sites have their own, so their epochs add up ([run] data = "same" counts one)'
         elif self.run.part != WHOLE:
-            order = "all sites shuffle alike, and take different rows"
+            order = "all sites shuffle alike, and take different samples"
         elif reading == "leased" and self.run.lease_items:
             order = "the sites share out the loader's batches"
         elif reading == "interleaved":
-            order = "the sites take turns with the stream's rows, from where the run is"
+            order = "the sites take turns with the stream's samples, from where the run is"
         elif plan.job.data.order in ("unknown", "begun_stream"):
-            order = "the script chooses its rows by itself"
+            order = "the script chooses its samples by itself"
         else:
-            order = "each site reads all of its rows, in an order of its own"
+            order = "each site reads all of its samples, in an order of its own"
         return f"{order}. The script's seed is replaced"
 
 
 def lines_of(sites: Mapping[str, SiteChanges]) -> list[str]:
-    """The lines for these sites. A sentence only names its sites if it isn't true of all."""
+    """The lines for all these sites, merged. A line names its sites unless it applies to all."""
     names: dict[str, dict[str, list[str]]] = {}
     for name, changes in sites.items():
         for subject, text in changes.by_subject().items():

@@ -1,7 +1,8 @@
-"""Decides which sites have the same data. This happens once, when a site is admitted.
+"""Decides which sites have the same data. `joining.py` asks once, when a site is admitted.
 
-The answer is a `Dataset` in the site's plan, which goes into the log. Everything else only compares
-those: the run's length, the leases, the seats and the shares of non-IID data.
+The answer is a `Dataset` with an ID, which goes into the log as part of the site's plan. All other
+code only compares these IDs: the run's length, the leases, the seats and the shares of non-IID
+data.
 
 A site describes its data with a `Data`: the size, a fingerprint of a few samples, and how its
 command names the data. A stream or an augmented dataset has no usable fingerprint. With default
@@ -11,12 +12,11 @@ settings, and these sites in the order of their arrival:
     a      800    3f1c          reefs.jsonl         A
     b      800    3f1c          /mnt/reefs.jsonl    A         the fingerprints match
     c      800    none          reefs.jsonl         A         nothing shows otherwise
-    d      799    90aa          reefs.jsonl         B         but the user hasn't declared that
-    e      800    none          moors.jsonl         C         the command declares other data
+    d      799    90aa          reefs.jsonl         B         it differs, although it is named alike
+    e      800    none          moors.jsonl         C         the command names other data
 
-With `data = "same"`, all of them have dataset A. With `data = "own"`, only matching fingerprints
-make two datasets the same, so c has its own. The exception is a site that takes the place of one
-that is gone.
+With the setting `data = "same"`, all of them have dataset A. With `data = "own"`, only matching
+fingerprints make two datasets the same, so c has its own, unless c replaces sites that are gone.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from atoll.core.workload.length import DataRule
 def identify(
     data: Data, known: Mapping[str, Plan], rule: DataRule, expected: Container[str], new_id: str
 ) -> Dataset:
-    """The dataset of a site that asks to join.
+    """The dataset of a site that asks to join with this `data`.
 
-    `known` has the last plan of each trusted site, with this site's own first. `expected` names the
-    other sites that still stand for their data. `new_id` is for data without a fingerprint that
-    no other site has.
+    `known` has the last plan of each trusted site, with the joining site's own plan first.
+    `expected` names the other sites that are present, finished or expected back. `new_id` is the ID
+    to use for new data without a fingerprint.
     """
     fingerprint = _fingerprint(data)
     if rule == "same" and known:
@@ -46,13 +46,15 @@ def identify(
         if fingerprint and fingerprint == _fingerprint(plan.job.data):
             return plan.dataset
 
-    others = {plan.dataset.id for plan in known.values() if _is_other_data(data, plan.job.data)}
+    # No fingerprint matches. Assume the first known dataset that isn't ruled out.
+    ruled_out = {plan.dataset.id for plan in known.values() if _is_other_data(data, plan.job.data)}
     if rule == "own":
-        others |= {plan.dataset.id for name, plan in known.items() if name in expected}
+        ruled_out |= {plan.dataset.id for name, plan in known.items() if name in expected}
     for plan in known.values():
-        if plan.dataset.id not in others:
+        if plan.dataset.id not in ruled_out:
             return replace(plan.dataset, is_verified=bool(fingerprint))
 
+    # The data is new. It shares `declared_as` with data that the commands don't name differently.
     id = fingerprint or new_id
     named_alike = (plan for plan in known.values() if not _are_named_apart(data, plan.job.data))
     declared_as = next((plan.dataset.declared_as for plan in named_alike), id)

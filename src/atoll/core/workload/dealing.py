@@ -1,19 +1,18 @@
-"""Which batches of its loader a site trains on. `learner/dataloader/dealing.py` connects this to
-torch.
+"""Selects the batches that a site trains on, so that the sites divide a dataset between them.
 
-All sites draw the same passes from the loader's sampler. `Assignment.reading` says what a site
-takes of them:
+This runs at each site, without torch. `learner/dataloader/dealing.py` connects it to a
+`DataLoader`. All sites run the loader's sampler with the same seeds, so they see the same epochs of
+batches. `Assignment.reading` says which of those batches a site takes:
 
-    leased   the batches that begin in its leases (`workload/leases.py`)
-    sliced   its seat's slice of every batch (`workload/slices.py`)
-    own      every batch, of a pass with its own seed. So does a site without a lease or a slice
+    leased   `LoaderState.leased_epoch`   the batches that begin in its leases
+    sliced   `Slicer.epoch`               its slice of every batch
+    own      `LoaderState.own_epoch`      every batch, shuffled with a seed of its own
 
-A lease is a range of samples, so sites may have different batch sizes. With samples 32 to 47:
+A *lease* is a range of samples that the syncer has given to one site (`leases.py`). Sites may have
+different batch sizes: a lease on samples 32 to 47 is batches 4 and 5 with a batch size of 8, and
+batch 2 with a batch size of 16. A site that has no lease or slice reads in its own order.
 
-    batches of 8     numbers 4 and 5
-    batches of 16    number 2
-
-An epoch has as many batches as before, unless the run ends it earlier (`Epochs`).
+An epoch has as many batches as without Atoll, unless `Epochs` ends it early.
 """
 
 from __future__ import annotations
@@ -31,15 +30,16 @@ from atoll.core.messages import RunProgress
 from atoll.core.received import Sliced
 
 ROUNDING = 0.01
+"""An epoch that ends this close to the job's number of epochs is the last epoch."""
 Heard = Callable[[], RunProgress]
 """Returns what the run has last told this site."""
 
 
 class Order(Protocol):
-    """A sampler's batches, by pass and number."""
+    """A sampler's batches, addressed by epoch and by number within the epoch."""
 
     def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
-        """The batches of pass `epoch` from `first` up to `stop`, or as many as it has."""
+        """The batches of `epoch` from `first` up to `stop`, or up to the epoch's end."""
 
 
 class Leases(Protocol):
@@ -50,38 +50,45 @@ class Leases(Protocol):
         """The size of the dataset."""
 
     def take_lease(self, batch_samples: int) -> range:
-        """The places of the next lease; empty if there is none."""
+        """The next lease's sample positions, counted over all epochs; empty if there is none."""
 
 
 @dataclass
 class LoaderState:
-    """What a site draws from one loader."""
+    """What one site has drawn from one loader, and the two orders that it can draw from."""
 
     common: Order
+    """The order that all sites share."""
     own: Order
+    """The order with this site's own seed."""
     num_batches: int
-    """In one pass; 0 if the sampler has no length."""
+    """The batches in one epoch; 0 if the sampler has no length."""
     batch_samples: float
+    """The samples that one batch uses up, in all of the site's processes."""
     start: int
-    """The batch at which its own passes begin, so that sites also differ without a shuffle."""
+    """The batch at which the site's own epochs begin, so that sites differ even without
+    shuffling.
+    """
     leases: Leases | None = None
     is_sliced: bool = False
     epoch: int = 0
-    """The pass of the latest lease."""
+    """The epoch of the shared order that the latest lease belongs to."""
 
     def __post_init__(self) -> None:
         self._own_epochs = count()
         self._leased = self._read_leases()
-        """Goes on from one epoch to the next."""
+        """The leased batches. This iterator continues from one of the loader's epochs to the
+        next.
+        """
 
     def own_epoch(self, first: int = 0) -> Iterator[Any]:
-        """The next pass in this site's own order, without its `first` batches."""
+        """The next epoch in this site's own order, without its `first` batches."""
         epoch, start = next(self._own_epochs), self.start
         whole = chain(self.own.between(epoch, start, math.inf), self.own.between(epoch, 0, start))
         return islice(whole, first, None)
 
     def leased_epoch(self, first: int, epochs: Epochs) -> Iterator[Any]:
-        """The rest of an epoch, of which `first` batches have been drawn."""
+        """Leased batches for the rest of an epoch, of which `first` batches have been drawn."""
         epochs.begin()
         num_left = max(0, self.num_batches - first) if self.num_batches else None
         for num_drawn, batch in enumerate(islice(self._leased, num_left), first + 1):
@@ -91,64 +98,75 @@ class LoaderState:
                 return
 
     def _read_leases(self) -> Iterator[Any]:
+        """Yield the batches of lease after lease, and the site's own while it has no lease."""
         assert self.leases is not None
         own: Iterator[Any] = iter(())
         while True:
             places = self.leases.take_lease(math.ceil(self.batch_samples))
             if places:
                 self.epoch, first = divmod(places.start, self.leases.num_samples)
-                ends = (math.ceil(row / self.batch_samples) for row in (first, first + len(places)))
-                yield from self.common.between(self.epoch, *ends)
+                first_batch = math.ceil(first / self.batch_samples)
+                stop_batch = math.ceil((first + len(places)) / self.batch_samples)
+                yield from self.common.between(self.epoch, first_batch, stop_batch)
                 continue
-            batches = list(islice(own, 1)) or list(islice(own := self.own_epoch(), 1))
+            batches = list(islice(own, 1))
+            if not batches:
+                own = self.own_epoch()
+                batches = list(islice(own, 1))
             if not batches:
                 return
             yield from batches
 
 
 class _Drawn(NamedTuple):
+    """A slice that the loader has drawn."""
+
     seat: int
     position: int
+    """The end of its batch, in samples of the shared order."""
     size: float
+    """Its fraction of the batch."""
 
 
 class Slicer:
-    """Walks through the run's order, and takes this seat's slice of each batch.
+    """Walks through the shared order of batches, and takes this site's slice of each.
 
-    A loop that began with the run draws batch n of the order as its own batch n. A restarted loop
-    goes on where its seat had come to, and skips the batches of which the seat has no slice. Its
-    epochs keep their length, so they no longer begin where the passes do.
+    Slices belong to a *seat*, which is a site's numbered place in the run (`slices.py`). A loop
+    that began with the run draws batch n of the order as its own batch n. A restarted loop
+    continues where its seat had stopped: if that was batch 70, its own batch 0 is batch 70 of the
+    order. It also skips batches of which the seat has no slice. Its epochs keep their length, so
+    they no longer line up with those of the order.
     """
 
     def __init__(self, job: Job, heard: Heard) -> None:
         self._job, self._heard = job, heard
         self.num_whole_steps = 0
-        """So many of the first steps get whole batches."""
+        """How many of the first steps get whole batches."""
         self.num_prefetched = 0
         """How many batches the loader draws ahead of the loop."""
         self._batch_size = max(1, job.global_batch_size)
         self._seat: int | None = None
         self._next = 0
-        """The next batch of the order, counted over all passes."""
+        """The next batch of the shared order, counted over all epochs."""
         self._num_skipped = 0
-        """How far that is ahead of the loop's own count."""
+        """How far `_next` is ahead of the loop's own count of batches."""
         self._stretch = Stretch(0, self._batch_size, WHOLE)
         self._epochs = count()
         self._drawn = deque[_Drawn]()
-        """The batch that the loop trains on, and those that are prefetched."""
+        """The slice that the loop is training on, followed by the prefetched slices."""
         self._num_steps = 0
         self.has_sliced = False
         self.progress: Sliced | None = None
-        """As of the last step."""
+        """How far the loop had come at its last step. The site reports this to the syncer."""
 
-    def epoch(self, hand: LoaderState, first: int) -> Iterator[Any]:
-        """The rest of an epoch, of which `first` batches have been drawn."""
+    def epoch(self, loader: LoaderState, first: int) -> Iterator[Any]:
+        """This site's slices for the rest of an epoch, of which `first` batches have been drawn."""
         epoch, own = next(self._epochs), None
         for number in count(first):
             if self._heard().stretches:
-                batches = self._next_slice(hand, epoch, number)
+                batches = self._next_slice(loader, epoch, number)
             else:
-                own = own or hand.own_epoch(number)
+                own = own or loader.own_epoch(number)
                 batches = list(islice(own, 1))
                 self._drawn.clear()
             if not batches:
@@ -156,46 +174,53 @@ class Slicer:
             yield from batches
 
     def stepped(self) -> None:
-        """The loop has taken a step."""
+        """Update `progress` after the loop has taken a step."""
         self._num_steps += 1
         run, before = self._heard(), self.progress or Sliced()
         if not (run.stretches or self.progress):
             return
-        # Until the first batch is dealt, the loop trains on those that it drew before it joined.
+        # Before the first slice is drawn, the loop trains on batches from before it joined.
         trained = self._drawn[0] if self._drawn else _Drawn(run.seat, run.position, run.part.size)
         drawn = self._next * self._batch_size
         whole_steps = before.whole_steps + trained.size
         self.progress = Sliced(trained.seat, trained.position, drawn, whole_steps)
 
-    def _next_slice(self, hand: LoaderState, epoch: int, number: int) -> list[Any]:
-        """This site's batch `number` of an epoch; empty at the epoch's end."""
-        run, length = self._heard(), hand.num_batches
+    def _next_slice(self, loader: LoaderState, epoch: int, number: int) -> list[Any]:
+        """A list with the loop's batch `number` of `epoch`; an empty list at the epoch's end."""
+        run, length = self._heard(), loader.num_batches
         if run.seat != self._seat:
             self._take_seat(run, number)
+        # A loop that has skipped batches ends its epoch by its own count, and not by the order's.
         while not (self._num_skipped and 0 < length <= number):
             self._skip_to_slice(run.stretches)
             index = number + self._num_skipped
-            if self._num_skipped and length:
+            is_shifted = bool(self._num_skipped and length)
+            if is_shifted:
                 epoch, index = divmod(self._next, length)
-            batches = list(hand.common.between(epoch, index, index + 1))
-            if not batches and not (self._num_skipped and length and index):
-                self._num_skipped *= bool(length)  # without a length, only one pass can be skipped
+            batches = list(loader.common.between(epoch, index, index + 1))
+            if not batches and not (is_shifted and index):
+                if not length:  # without a length, skipping only works within one epoch
+                    self._num_skipped = 0
                 return []
             self._next += 1
-            # A sampler may have fewer batches than it says, and a small batch none of the slice.
+            # Skip on if the sampler has fewer batches than it said, or none of this batch is ours.
             if batches and (own := self._cut(batches[0], index)) is not None:
                 return [own]
             self._num_skipped += 1
         return []
 
     def _take_seat(self, run: RunProgress, number: int) -> None:
+        """Move to the position of the seat that the run has given this site."""
         own_count = number if self._seat is None else self._next - self._num_skipped
         is_start = self._seat is None and not run.position
         self._next = number if is_start else run.position // self._batch_size
         self._seat, self._num_skipped = run.seat, self._next - own_count
 
     def _skip_to_slice(self, stretches: Sequence[Stretch]) -> None:
-        """If the seat has no further slice, the last one stays, and the run stops the loop."""
+        """Skip to the next batch of which the seat has a slice.
+
+        If there is none, the loop keeps its last slice until the run stops it.
+        """
         ends = [*(stretch.first_sample for stretch in stretches[1:]), math.inf]
         for stretch, end in zip(stretches, ends, strict=True):
             first = max(self._next, ceil_div(stretch.first_sample, self._batch_size))
@@ -205,18 +230,20 @@ class Slicer:
                 return
 
     def _cut(self, batch: Any, index: int) -> Any:
-        """The seat's samples in batch `index` of a pass; None if it has none."""
-        (_, period, part), least_rows = self._stretch, self._job.least_rows
+        """The seat's samples in batch `index` of an epoch; None if it has none."""
+        (_, period, part), min_samples = self._stretch, self._job.least_rows
         own, size = batch, part.size
         if isinstance(batch, list) and period == self._batch_size:
-            own = part.of(batch, least_rows)
-        elif isinstance(batch, list):
+            own = part.of(batch, min_samples)
+        elif isinstance(batch, list):  # another site has smaller batches, so the slice repeats
             first, stride = index * self._batch_size, max(1, self._job.replicas)
             owned = part.of(range(period), 0)
-            own = [row for n, row in enumerate(batch) if (first + n * stride) % period in owned]
+            own = [
+                sample for n, sample in enumerate(batch) if (first + n * stride) % period in owned
+            ]
             if not own:
                 return None
-            own = own if len(own) >= least_rows else batch[:least_rows]
+            own = own if len(own) >= min_samples else batch[:min_samples]
             size = len(own) / len(batch)
         assert self._seat is not None
         self._drawn.append(_Drawn(self._seat, self._next * self._batch_size, size))
@@ -229,7 +256,7 @@ class Slicer:
 
 
 class Epochs:
-    """Ends a trainer's epoch when the run's pass over the data does.
+    """Ends a trainer's epoch when the sites together have read the dataset once more.
 
     Whatever counts epochs then happens as often as on one machine: evaluations, checkpoints, early
     stopping, and schedules. With 100 steps in an epoch, and two equal sites:
@@ -238,10 +265,10 @@ class Epochs:
         a's step          49     50     51       step 50 is the last of its first epoch
 
     An epoch ends after a whole step, and after whatever the loader has prefetched, so no batch is
-    dropped. It is never longer than the loader, so no site waits for the run. The last epoch isn't
-    cut short, because a loop that counts its epochs would end just before the run does.
+    dropped. An epoch is never longer than the loader, so no site waits for the run. The last epoch
+    isn't cut short, because a loop that counts its epochs would then end just before the run does.
 
-    With `has_own_epochs`, the loader keeps its epochs. `progress` is the run's, from 0 to 1.
+    With `has_own_epochs`, no epoch is cut short. `progress` is the run's progress, from 0 to 1.
     """
 
     def __init__(
@@ -253,15 +280,18 @@ class Epochs:
         is_own = job.ends_itself or has_own_epochs
         self._may_follow = assignment.reading == "leased" and steps > 0 and not is_own
         self._end = 1
-        """The epoch of the run at which the site's present one ends."""
-        self._num_batches = self._length = 0
+        """The run's epoch count at which the site's current epoch ends."""
+        self._num_batches = 0
+        """How many batches of this epoch the trainer has begun."""
+        self._length = 0
+        """The batches in this epoch if it is cut short; otherwise 0."""
         self._has_stepped = False
         self._progress = progress
-        """As of the last step, so that all of a site's processes have the same."""
+        """The run's progress at the last step, which is the same in all of a site's processes."""
 
     @property
     def now(self) -> float | None:
-        """How many passes the run has made. None if this site ends its own epochs."""
+        """How many epochs the run has trained. None if this site ends its own epochs."""
         run = self._heard()
         follows = self._may_follow and run.lease_items and not run.adds_up
         return self._progress * self._num_epochs if follows else None
@@ -272,22 +302,22 @@ class Epochs:
         return 0 < self._length == self._num_batches
 
     def begin(self) -> None:
-        """The loader draws the first batch of an epoch."""
+        """Call this before the loader draws the first batch of an epoch."""
         self._end = max(self._end + self._has_stepped, int(self.now or 0) + 1)
         self._num_batches = self._length = 0
         self._has_stepped = False
 
     def ends_after(self, num_drawn: int) -> bool:
-        """Whether the loader should draw no more batches in this epoch."""
+        """Whether the epoch ends after `num_drawn` batches."""
         may_end = num_drawn % self._accumulation == 0 and self._end < self._num_epochs - ROUNDING
         if may_end and (self.now or 0) >= self._end:
             self._length = num_drawn
         return self._length == num_drawn
 
     def begin_batch(self) -> None:
-        """The trainer trains on the next batch."""
+        """Call this when the trainer begins to train on a batch."""
         self._num_batches += 1
 
     def stepped(self, progress: float) -> None:
-        """The trainer has taken a step, and the run has come this far."""
+        """Call this after each step, with the run's progress from 0 to 1."""
         self._has_stepped, self._progress = True, progress

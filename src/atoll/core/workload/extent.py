@@ -1,7 +1,12 @@
-"""How many steps and rounds a run will have, or has had. `core/quality.py` says what to expect.
+"""Estimates a run's `Extent`: how many sites, steps per site and rounds of merges it has.
 
-A run that goes on from a checkpoint or from an earlier run is judged as a whole, as if the part
-before had been like its own.
+A run with few steps or rounds may give a worse model than one machine would, so Atoll warns about
+short runs. This file supplies the numbers, and `core/quality.py` judges them. `expected` looks
+ahead while the run trains, and `remarks` looks back for its summary. For example, a length of 3,200
+samples, at 4 sites with 8 samples in a step, gives 100 steps per site.
+
+A run that resumes from a checkpoint or an earlier run is judged as a scale, as if the earlier part
+had been trained in the same way.
 """
 
 from __future__ import annotations
@@ -16,16 +21,17 @@ from atoll.core.workload.state import WorkloadState
 
 
 def expected(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Extent:
-    """With equal sites, and rounds as long as they are now."""
+    """The extent that the run will have, assuming equal sites and rounds of the present length."""
     length, num_sites = state.length, max(settings.M, len(state.view.trusted()))
     plans = list(length.plans.values())
-    worth = math.fsum(map(length.worth_of, plans)) / max(1, len(plans))
+    step_size = math.fsum(map(length.worth_of, plans)) / max(1, len(plans))
     if run.unit == "tokens":
-        worth = state.view.usual_step.tokens
+        step_size = state.view.usual_step.tokens
+    # With a length in epochs, sites that have yet to join may add their own data.
     may_grow = len(plans) < settings.M and any(plan.job.epochs for plan in plans)
-    if not (worth and length.total(run)) or may_grow:  # with the other sites' data
+    if not (step_size and length.total(run)) or may_grow:
         return UNKNOWN
-    steps = round((length.skipped(run) + length.total(run)) / worth / num_sites)
+    steps = round((length.skipped(run) + length.total(run)) / step_size / num_sites)
     if length.ends_with_loops(run):
         steps = max(plan.job.total_steps for plan in plans)
     needed_steps = 0 if state.view.interval.is_awaiting else state.view.interval.steps
@@ -36,31 +42,30 @@ def expected(state: WorkloadState, settings: ProtocolSettings, run: RunSettings)
 
 def remarks(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> list[str]:
     """For the summary of a complete run: what to expect of its model, if it was short."""
-    found = _so_far(state, settings, run)
-    if state.view.outcome != "complete" or not is_short(found):
+    extent = _so_far(state, settings, run)
+    if state.view.outcome != "complete" or not is_short(extent):
         return []
-    text = f"the sites took {found.steps:,} steps on average, with {found.rounds:,} merges"
-    return [f"{text}: {outlook(found)}"]
+    text = f"the sites took {extent.steps:,} steps on average, with {extent.rounds:,} merges"
+    return [f"{text}: {outlook(extent)}"]
 
 
 def _so_far(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Extent:
-    """By the work that is in the model."""
+    """The extent of the work that is in the model."""
     steps = [site.steps for site in state.sites.values() if site.steps]
     if not (steps and state.view.spent):
         return UNKNOWN
-    whole = 1 + state.length.skipped(run) / state.view.spent
-    rounds = total(fragment.version for fragment in state.view.fragments) / len(
-        state.view.fragments
-    )
-    # A site that replaces another has its seat, or leaves the other's empty.
+    scale = 1 + state.length.skipped(run) / state.view.spent  # adds the part before a resume
+    versions = [fragment.version for fragment in state.view.fragments]
+    rounds = total(versions) / len(versions)
+    # Count seats as well as names, so that a replacement isn't counted as a further site.
     num_seated = len([seat for seat in state.seats.taken.values() if seat.site and seat.work])
     num_sites = min(len(steps), max(settings.M, num_seated))
     site_steps = math.fsum(steps) / num_sites
-    return _extent(state, num_sites, round(whole * site_steps), round(whole * rounds))
+    return _extent(state, num_sites, round(scale * site_steps), round(scale * rounds))
 
 
 def _extent(state: WorkloadState, num_sites: int, steps: int, rounds: int) -> Extent:
-    """Nothing has been measured for reinforcement learning or GANs."""
+    """An `Extent`, or `UNKNOWN` for reinforcement learning and GANs, which weren't measured."""
     if state.first_training not in (FINE_TUNE, UNCHECKED, NEW_MODEL):
         return UNKNOWN
     return Extent(state.trains_new_model, num_sites, steps, rounds)

@@ -1,17 +1,16 @@
-"""Whether the sites' data is IID, judged without seeing the data. `shares.py` acts on it.
+"""Detects non-IID data from the sites' training, without seeing the data.
 
-Data is IID if the run hands it out (leases, streams), or if its fingerprints are the same.
-Different fingerprints prove nothing: two shards of one corpus are IID. So the syncer watches each
-trusted site after it joins, and decides that the data is non-IID if it sees one of two signs. With
-the classifier of `studies/own_data` at two sites, they look like this:
+Different fingerprints prove nothing, because two shards of one corpus are IID. So the syncer
+watches each trusted site for a while after it joins (`merges.py`), and looks for two signs. These
+numbers are from a classifier at two sites (`studies/own_data`):
 
-                                    random shards   four labels each
-    equal speeds: cosine of work    +0.2 to +0.5    -0.1 to -0.2       a and b undo each other
-    b is slower: losses at a, b     0.5 and 0.5     0.3 and 3.7        the model only suits a
+                                       random shards   four labels each
+    equal speeds: cosine of updates    +0.2 to +0.5    -0.1 to -0.2       a and b undo each other
+    b is slower: losses at a, b        0.5 and 0.5     0.3 and 3.7        the model only suits a
 
-A sign has to be too large for chance, and a slow site is allowed to lag: its loss is compared with
-the lowest one a few of its steps *ago*. The watch soon ends, because a model that has seen two
-shards many times treats them as non-IID too. The decision is final. In doubt, data is IID.
+A sign has to be too large for chance. Watching ends early in the run, because a model that has seen
+two shards many times shows the same signs. In doubt, data counts as IID. Once a sign is found, the
+decision is final, and `shares.py` acts on it.
 """
 
 from __future__ import annotations
@@ -21,50 +20,54 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 MIN_COSINES, MAX_COSINES = 16, 96
-"""Only a site's first merges with others are judged: with P = 8, from two to twelve rounds."""
+"""Only a site's first merges with others are judged: with 8 fragments, rounds 2 to 12."""
 OPPOSED = -0.02
-"""The mean cosine below which work is opposed. With IID data it starts high, and falls to 0."""
+"""Updates oppose each other below this mean cosine. With IID data it starts high and falls to 0."""
 LAG_STEPS = 3
 """A slow site installs only a few fragments per step, so its model is about this many steps old."""
 MARGINS = {4: 0.4, 16: 0.1}
-"""How far the mean of so many losses may be above the lowest site's, times (1 + that site's loss).
-A few losses show a large gap quickly, and more show a small one."""
+"""For a number of losses: how far their mean may exceed the lowest site's, times (1 + that loss).
+
+A few losses reveal a large gap quickly, and more losses reveal a small gap.
+"""
 KEPT = max(MARGINS) + LAG_STEPS
+"""How many losses `Signs` keeps."""
 RECENT = 32
 """How many losses `RecentLosses` keeps."""
 WATCHED_SHARE = 0.2
-"""A site's first `KEPT` losses are judged, and later ones for this share of the run."""
+"""A site's losses are judged for this fraction of the run, and at least its first `KEPT` losses."""
 SURE = 4.0
 """A sign has to exceed its standard error this many times, since it is tested again and again."""
 
 
 @dataclass(slots=True)
 class Signs:
-    """What the syncer has seen of one site's training."""
+    """The evidence about one site's data: its cosines and its losses."""
 
     joined_at: int = 0
-    """How much of the budget was spent when the site first joined."""
+    """How much of the run's length was merged when the site first joined."""
     cosines: list[float] = field(default_factory=list)
-    """Between its work and that of the others."""
+    """For each merge, the cosine between this site's update and the other sites' updates."""
     num_losses: int = 0
     losses: list[float] = field(default_factory=list)
-    """Its latest losses. `lowest` has the lowest site's loss at the time of each."""
+    """The site's latest losses."""
     lowest: list[float] = field(default_factory=list)
+    """For each entry of `losses`, the lowest loss of any site at that time."""
 
     @property
     def loss(self) -> float:
-        """Its recent mean loss; infinite until there are a few."""
+        """The site's recent mean loss; infinite until it has reported four losses."""
         return mean_of(self.losses[-8:]) if self.num_losses >= min(MARGINS) else math.inf
 
     def add_loss(self, loss: float, lowest: float) -> None:
-        """Note a reported loss. A loop that doesn't report one in every step repeats the last."""
+        """Add a loss. A repeated value is ignored: it means that the loop reported no new loss."""
         if loss not in self.losses[-1:]:
             self.num_losses += 1
             self.losses = [*self.losses, loss][-KEPT:]
             self.lowest = [*self.lowest, lowest][-KEPT:]
 
     def opposes(self, cosine: float) -> bool:
-        """Note a merge. Returns whether this site's work opposes that of the others."""
+        """Add a merge's cosine. Returns whether this site's updates oppose the other sites'."""
         if len(self.cosines) >= MAX_COSINES:
             return False
         self.cosines.append(cosine)
@@ -72,10 +75,13 @@ class Signs:
         return len(self.cosines) >= MIN_COSINES and mean_of(self.cosines) < limit
 
     def is_far_above(self, lowest: Signs, spent: int, length: int) -> bool:
-        """Whether this site's loss is far above that of the site with the lowest."""
+        """Whether this site's loss is far above the loss of the `lowest` site.
+
+        `spent` is how much of the run's `length` is merged.
+        """
         if self.num_losses > KEPT and spent > self.joined_at + WATCHED_SHARE * length:
             return False
-        # Compare each loss with the lowest of `LAG_STEPS` earlier, or else with the first.
+        # A slow site may lag, so compare each loss with the lowest loss `LAG_STEPS` reports ago.
         before = self.lowest[:1] * LAG_STEPS + self.lowest
         gaps = [own - low for own, low in zip(self.losses, before, strict=False) if low < math.inf]
         noise = max(noise_of(self.losses), noise_of(lowest.losses))
@@ -88,7 +94,7 @@ class Signs:
 
 @dataclass(slots=True)
 class RecentLosses:
-    """One site's latest losses. Unlike `Signs`, these are kept up for the whole run."""
+    """One site's latest losses. Unlike `Signs`, this is updated for the whole run."""
 
     losses: list[float] = field(default_factory=list)
 
@@ -99,17 +105,17 @@ class RecentLosses:
 
     @property
     def recent(self) -> float:
-        """The mean of the last few; 0 until there are some."""
+        """The mean of the last eight losses; 0 until there are four."""
         return mean_of(self.losses[-8:]) if len(self.losses) >= min(MARGINS) else 0.0
 
 
 def mean_of(values: list[float]) -> float:
-    """The mean of reported figures, however large they are."""
+    """The mean of reported values, however large they are."""
     return math.fsum(value / len(values) for value in values)  # divided first, against overflow
 
 
 def noise_of(values: list[float]) -> float:
     """The standard deviation around a trend, estimated from the changes between neighbours."""
     changes = [abs(new - old) for old, new in pairwise(values)]
-    # The factor is for a normal distribution.
+    # For normal noise, the standard deviation is sqrt(pi) / 2 times the mean absolute change.
     return 0.886 * mean_of(changes) if changes else math.inf

@@ -1,34 +1,27 @@
-"""Who trains on which rows. Nothing is skipped, and repetitions are counted.
+"""Hands out a dataset's samples to the sites, so that none is skipped and few are repeated.
 
-All sites know the same endless order of the rows: pass after pass, each newly shuffled
-(`learner/dataloader/epochs.py`, or `core/workload/order.py`). Each pass is cut into numbered
-*blocks* of `size` rows, and a site *leases* the next block whenever it begins one. So fast sites
-read more, and no two read the same.
+All sites know the same endless order of the samples: epoch after epoch, each newly shuffled. Each
+epoch is cut into numbered *blocks*. A *lease* gives one or a few blocks to one *life* of a site,
+which lasts from joining until leaving. A site gets another lease whenever it begins one, so fast
+sites read more. A block's states are:
 
     not handed out yet  ->  held by a life  ->  done
                              ^      |
                              |      v
                            returned (its site is gone)
 
-**A block is done when its work is merged**, not when it has been read: work that is lost has to be
-done again. An example, in which a holds leases 7, 8 and 9:
+A block is done when its work is merged, and not when it has been read, because lost work has to be
+done again. For example, site a holds leases 7, 8 and 9:
 
-    at step 40, a begins lease 8     so it has used lease 7
-    its step 40 is merged, in all    lease 7 is done
-    fragments
-    a dies                           the blocks of 8 and 9 are the next that anybody gets
+    at step 40, a begins lease 8             so it has used lease 7
+    step 40 is merged into every fragment    lease 7 is done
+    a dies                                   the blocks of 8 and 9 are handed out next
 
-That covers sites that die. The rows of a live site aren't repeated, even if its work is too old, or
-left out of a merge as nonsense (`tensors/trust.py`).
+The samples of a site that stays alive aren't repeated, even if a merge drops its work.
 
-**A site takes the batches that begin in its lease.** So its leases have to begin and end where its
-batches do. With blocks of 8 rows, a site with batches of 16 gets two blocks at once: 0 and 1, or 2
-and 3. A block that is passed over for that counts as returned.
-
-**Which data.** A run file may name a number of rows, or of streams, which are leased one by one.
-Otherwise the run hands out the first trusted trainer's data set, to all that have the same one.
-
-**After a crash** of the syncer, the log has every grant. The sites say again what they have begun.
+The dataset is the one that the run file names, or else that of the first trusted site that can read
+leases. `orders.py` grants and ends leases, and logs both. After a crash of the syncer, the log
+restores the grants, and the sites report again which leases they have begun.
 """
 
 from __future__ import annotations
@@ -44,55 +37,64 @@ from atoll.core.plans import Plan
 MOST_AHEAD = 32
 """The most leases that a site may hold in reserve."""
 LEASES_PER_SITE = 64
-"""In each pass. What the sites hold in reserve at the end isn't read, so leases must be small."""
+"""The leases that a site should get per epoch. Its reserve at the run's end is never read, so
+leases must be small.
+"""
 FEWEST_STEPS, MOST_STEPS = 2, 16
-"""How many steps a lease lasts. Each lease costs two records in the log."""
+"""The limits on how many steps a lease lasts. Each lease costs two records in the log."""
 MOST_BATCHES = 64
-"""A lease isn't made longer than this only to end where a batch does."""
+"""A lease is lengthened to end where a batch ends, but only up to this many batches."""
 
 
-def lease_size(num_rows: int, step_rows: int, num_sites: int) -> int:
-    """How many rows of a data set to hand out at a time."""
-    num_steps = num_rows // (step_rows * num_sites * LEASES_PER_SITE)
-    return step_rows * min(MOST_STEPS, max(FEWEST_STEPS, num_steps))
+def lease_size(num_samples: int, step_samples: int, num_sites: int) -> int:
+    """How many samples a block should have: a whole number of steps."""
+    num_steps = num_samples // (step_samples * num_sites * LEASES_PER_SITE)
+    return step_samples * min(MOST_STEPS, max(FEWEST_STEPS, num_steps))
 
 
 @dataclass(slots=True)
 class Lease:
-    """Blocks in a row, which one life of a learner holds. `block` is the first."""
+    """Consecutive blocks that one life holds: `num_blocks` of them, starting at `block`."""
 
     number: int
     block: int
     is_saved: bool = False
-    """The learner only hears of it once its record is on disk."""
+    """Whether the grant is on disk. The site only hears of the lease then."""
     is_begun: bool = False
     used_at_step: float = NEVER
+    """The step at which the site moved on to a later lease."""
     num_blocks: int = 1
 
     @property
     def blocks(self) -> range:
-        """All of them."""
+        """The numbers of the lease's blocks."""
         return range(self.block, self.block + self.num_blocks)
 
 
 @dataclass(slots=True)
 class LeaseBook:
-    """All leases on a data set of `items` rows. With 0, the sites bring their own data."""
+    """The syncer's record of all leases on one dataset."""
 
     items: int = 0
+    """The samples (or whole streams) in the dataset; 0 if the run hands out no data."""
     size: int = 0
+    """The samples in a block."""
     data: str = ""
-    """The dataset's ID, if it is from a trainer's plan and not from the run file."""
+    """The dataset's ID; empty if the run file names the dataset."""
     num_dealt: int = 0
-    """How many blocks have been handed out at least once, over all passes."""
+    """The number of the first new block. Blocks are numbered over all epochs."""
     returned: list[int] = field(default_factory=list)
+    """The blocks below `num_dealt` that are free to be handed out, in ascending order."""
     by_life: dict[int, list[Lease]] = field(default_factory=dict)
+    """The leases that aren't done, by the number of the life that holds them."""
     next_number: int = 1
     repeats: int = 0
-    """The rows in blocks that were returned after a site had begun them."""
+    """The samples in blocks that were returned after a site had begun them."""
 
     def is_for(self, plan: Plan | None) -> bool:
-        """Whether a site can read these leases. For a run file's data, it checks the size."""
+        """Whether a site with this plan can read these leases. Any can, for a run file's
+        dataset.
+        """
         if not self.data:
             return self.items > 0
         if plan is None or plan.assignment.reading != "leased":
@@ -101,48 +103,52 @@ class LeaseBook:
 
     @property
     def blocks_per_epoch(self) -> int:
-        """The last one may be short."""
+        """The blocks in one epoch. The last block may be short."""
         return ceil_div(self.items, self.size)
 
     @property
     def epoch(self) -> int:
-        """The current pass over the data set."""
+        """The epoch from which new blocks are being handed out, counted from 0."""
         return self.num_dealt // self.blocks_per_epoch if self.items else 0
 
     def places_of(self, blocks: range) -> range:
-        """Where the rows of some blocks of one pass are in the endless order."""
+        """The positions in the endless order that these blocks cover. They must be of one epoch."""
         epoch, first = divmod(blocks.start, self.blocks_per_epoch)
-        one_pass = range(epoch * self.items, (epoch + 1) * self.items)
-        return one_pass[first * self.size : (first + len(blocks)) * self.size]
+        one_epoch = range(epoch * self.items, (epoch + 1) * self.items)
+        return one_epoch[first * self.size : (first + len(blocks)) * self.size]
 
     def span_for(self, plan: Plan | None) -> int:
-        """How many blocks a site gets at once."""
+        """How many blocks a site gets at once, so that its leases begin and end with its batches.
+
+        With blocks of 8 samples, a site with batches of 16 gets two blocks: 0 and 1, or 2 and 3.
+        """
         if plan is None or plan.assignment.reading != "leased":
             return 1
-        rows = plan.job.data.samples_in_batch(plan.job.replicas)
-        if rows == int(rows) and math.lcm(int(rows), self.size) <= MOST_BATCHES * rows:
-            return math.lcm(int(rows), self.size) // self.size
-        return math.ceil(FEWEST_STEPS * rows / self.size)
+        batch = plan.job.data.samples_in_batch(plan.job.replicas)
+        if batch == int(batch) and math.lcm(int(batch), self.size) <= MOST_BATCHES * batch:
+            return math.lcm(int(batch), self.size) // self.size
+        return math.ceil(FEWEST_STEPS * batch / self.size)
 
     def held_by(self, life: int) -> list[Lease]:
         """A life's leases, the oldest first."""
         return self.by_life.get(life, [])
 
     def to_read(self, life: int) -> tuple[Granted, ...]:
-        """The leases that a life is told about."""
+        """The leases to tell a life about: those that are on disk, and not yet used up."""
         unused = [lease for lease in self.held_by(life) if lease.used_at_step == NEVER]
         places = {lease.number: self.places_of(lease.blocks) for lease in unused if lease.is_saved}
-        return tuple(Granted(number, rows.start, len(rows)) for number, rows in places.items())
+        return tuple(Granted(number, each.start, len(each)) for number, each in places.items())
 
-    def grant(self, life: int, span: int = 1, takes_rests: bool = True) -> Lease:
-        """Lease the first `span` blocks that have been returned, or else the next new ones.
+    def grant(self, life: int, span: int = 1, takes_leftovers: bool = True) -> Lease:
+        """Lease an aligned group of `span` blocks: returned blocks if possible, or else new blocks.
 
-        With `takes_rests`, fewer returned ones will do, because no other site suits them better.
+        With `takes_leftovers`, a single returned block is leased if there is no whole group. New
+        blocks that are skipped to align the group count as returned.
         """
         returned = set(self.returned)
         groups = (self._group_of(block, span) for block in self.returned)
         blocks = next((group for group in groups if returned.issuperset(group)), None)
-        if blocks is None and returned and takes_rests:
+        if blocks is None and returned and takes_leftovers:
             blocks = self._group_of(self.returned[0], 1)
         if blocks is None:
             blocks = self._group_of(self.num_dealt, span)
@@ -151,19 +157,20 @@ class LeaseBook:
         return self._hold(life, Lease(self.next_number, blocks.start, num_blocks=len(blocks)))
 
     def _group_of(self, block: int, span: int) -> range:
-        in_pass = block % self.blocks_per_epoch
-        first = block - in_pass % span
-        return range(first, min(first + span, block - in_pass + self.blocks_per_epoch))
+        """The aligned group of `span` blocks that contains `block`, cut off at the epoch's end."""
+        in_epoch = block % self.blocks_per_epoch
+        first = block - in_epoch % span
+        return range(first, min(first + span, block - in_epoch + self.blocks_per_epoch))
 
     def saved(self, number: int, life: int, blocks: range) -> None:
-        """A grant is on disk. After a restart, this is the first that the book hears of it."""
+        """Note that a grant is on disk. After a restart of the syncer, this also restores it."""
         if number >= self.next_number:
             self._hold(life, Lease(number, blocks.start, num_blocks=len(blocks)))
         for lease in self.held_by(life):
             lease.is_saved = lease.is_saved or lease.number == number
 
     def begin(self, life: int, number: int, step: int) -> None:
-        """At this step, a life reads lease `number`. So it has used all its earlier ones."""
+        """Note that a life is reading lease `number` at `step`, and has used its earlier leases."""
         for lease in self.held_by(life):
             lease.is_begun = lease.is_begun or lease.number <= number
             if lease.number < number:
@@ -174,10 +181,10 @@ class LeaseBook:
         return [lease for lease in self.held_by(life) if lease.used_at_step <= step]
 
     def remove(self, blocks: range) -> None:
-        """Nobody holds these blocks any more, and nobody will get them."""
+        """Take these blocks out of the book. Other blocks of the same leases count as returned."""
         free = set(self.returned)
         for leases in self.by_life.values():
-            # After a restart, a snapshot may still have some at a site that has left.
+            # After a restart, the snapshot may still show these blocks at a site that has left.
             ended = [lease for lease in leases if {*lease.blocks} & {*blocks}]
             leases[:] = [lease for lease in leases if lease not in ended]
             free.update(*(lease.blocks for lease in ended))
@@ -200,7 +207,7 @@ class LeaseBook:
 
 
 def fields_of(lease: Lease) -> dict[str, str]:
-    """Its blocks, for a record."""
+    """A lease's blocks, as fields for a record in the log."""
     return {"block": str(lease.block), "blocks": str(lease.num_blocks)}
 
 

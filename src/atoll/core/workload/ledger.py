@@ -1,18 +1,23 @@
-"""The one count: how much of what the user asked for is in the model.
+"""Counts how much of the training that the user asked for is in the model.
 
-What is *due* is the run's length (`length.py`), as one machine would train it. If the user has
-declared that the sites have their own data, each dataset has its own part of that. With 3 epochs
-over 800 and 400 samples, and site b behind:
+`progress.py` uses the count to stop the sites, and `verdict.py` to decide whether the run is
+complete. There are three amounts, usually in samples:
+
+    due       the run's length, as one machine would train it (`length.py`)
+    merged    the work that is in the model
+    trained   the merged work, plus the work that is expected to be merged
+
+If the user has declared that the sites have their own data, each dataset is also counted
+separately, and a surplus on one doesn't make up for another. With 3 epochs over 800 and 400
+samples:
 
     part          due     merged   trained
     a's dataset   2,400   2,300    2,400     a stops, and waits for the run
     b's dataset   1,200     500      560
     the run       3,600   2,800    2,960     78% is in the model
 
-*Trained* includes work that is expected to be merged (`progress.py`), and tells the sites when to
-stop. *Merged* decides whether the run is complete (`verdict.py`).
-
-A site that has never joined still owes its own data, although nobody knows how much that is.
+Work is counted by *seat*: a numbered place in the run, which a replacement site inherits
+(`seats.py`). A run with own data isn't complete while an expected site has never joined.
 """
 
 from __future__ import annotations
@@ -29,12 +34,13 @@ from atoll.core.workload.seats import ENOUGH, Seat
 from atoll.core.workload.state import WorkloadState
 
 ROUNDING = 1e-6
+"""The tolerance for rounding errors in sums of work."""
 LengthKind = Literal["known", "estimated", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
 class Amounts:
-    """A dataset or the whole run, in the unit of the run's length."""
+    """The due, merged and trained work of a dataset or the whole run, in the length's unit."""
 
     due: float
     merged: float
@@ -45,19 +51,20 @@ class Amounts:
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """The whole run, and the datasets that each have to be trained."""
+    """The amounts of the whole run, and of each dataset that is counted separately."""
 
     whole: Amounts
     datasets: tuple[Amounts, ...] = ()
     unseen: tuple[str, ...] = ()
     """The sites with data of their own that have never joined. See `WorkloadState.unseen`."""
     unseen_due: float = 0.0
-    """An estimate of what they add to the length."""
+    """An estimate of how much the `unseen` sites' data will add to the length."""
     length: LengthKind = "known"
+    """How certain the run's length is."""
 
     @property
     def _spare(self) -> float:
-        """The part of the length that no dataset owes, so that any site may train it."""
+        """The part of the length that belongs to no dataset, so that any site may train it."""
         return max(0.0, self.whole.due - math.fsum(part.due for part in self.datasets))
 
     @property
@@ -67,16 +74,19 @@ class Count:
 
     @property
     def trained(self) -> float:
-        """The same with the work that is expected to be merged."""
+        """How much of the length is in the model, or is expected to be merged."""
         return self._useful(self.whole.trained, (part.trained for part in self.datasets))
 
     def _useful(self, whole: float, amounts: Iterable[float]) -> float:
+        """The part of `whole` that is due, given each dataset's `amounts`. Any surplus is left
+        out.
+        """
         owed = math.fsum(map(min, amounts, (part.due for part in self.datasets)))
         return owed + max(0.0, min(whole - owed, self._spare))
 
     @property
     def is_spare_trained(self) -> bool:
-        """Whether the sites of a dataset that is trained have nothing left to do."""
+        """Whether the part of the length that belongs to no dataset is trained."""
         owed = math.fsum(min(part.trained, part.due) for part in self.datasets)
         is_rounding = bool(self.datasets) and self._spare < 1
         return self.whole.due > 0 and (
@@ -90,12 +100,12 @@ class Count:
 
 
 def is_trained(part: Amounts) -> bool:
-    """Whether its sites have trained enough."""
+    """Whether all that is due of this dataset has been trained."""
     return part.trained + ROUNDING >= part.due
 
 
 def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Count:
-    """Count the run as it is now."""
+    """The due, merged and trained work of the run as it is now."""
     if kind := loops.kind_of(state, run):
         return _count_loops(state, settings, run, kind)
     length = state.length
@@ -103,18 +113,19 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
     is_non_iid = run.distribution == "non-iid"
     is_declared = run.data_rule == "own" or (run.data_rule == "auto" and state.lists_own_data)
     counts_epochs = bool(length.by_dataset) and not run.budget
-    if not (is_non_iid or (counts_epochs and (is_declared or length.adds_up))):
+    has_own_epochs = counts_epochs and (is_declared or length.adds_up)
+    if not (is_non_iid or has_own_epochs):  # any site's work is as good as another's
         return Count(whole, length="known" if whole.due else "unknown")
     unseen, taken = tuple(state.unseen(settings.M)), sorted(state.seats.taken.items())
-    if is_non_iid and (run.shares or not counts_epochs):
+    if is_non_iid and (run.shares or not counts_epochs):  # each dataset is due its share
         asked, share_of = whole.due - length.extra, shares.shares_of(state, settings, run)
         dues = {data: asked * share for data, share in share_of.items()}
         keys = {
-            number: shares.data_of(seat.site, state.sites[seat.site], run)
+            number: shares.data_key(seat.site, state.sites[seat.site], run)
             for number, seat in taken
             if seat.site in state.sites
         }
-    else:  # shards of one corpus stand in for each other
+    else:  # each dataset is due its epochs, unless they are IID and can stand in for each other
         dues = {} if run.distribution == "iid" else length.due_by_dataset(run)
         keys = {number: length.key_of(seat.plan) for number, seat in taken}
     datasets = _datasets(state, dues, keys, keeps_all=bool(unseen))
@@ -127,16 +138,21 @@ def count(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) ->
 def _datasets(
     state: WorkloadState, dues: Mapping[str, float], keys: Mapping[int, str], keeps_all: bool
 ) -> tuple[Amounts, ...]:
-    """The user gives up a dataset by removing its sites, unless a new site may yet bring it."""
-    found = []
+    """The amounts of each dataset in `dues`. `keys` gives each seat's dataset.
+
+    A dataset is dropped once the user has removed all of its sites, unless `keeps_all` says that a
+    site that has yet to join may bring it.
+    """
+    counted = []
     for key, due in dues.items():
         numbers = tuple(number for number in keys if keys[number] == key)
         if numbers and (keeps_all or any(state.seats.taken[number].site for number in numbers)):
-            found.append(_part(state, due, numbers))
-    return tuple(found)
+            counted.append(_amounts_of(state, due, numbers))
+    return tuple(counted)
 
 
-def _part(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts:
+def _amounts_of(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts:
+    """The amounts of the seats with these numbers, added up."""
     merged = math.fsum(state.seats.taken[number].work for number in numbers)
     trained = math.fsum(loops.trained_in(state, number) for number in numbers)
     return Amounts(due, merged, trained, numbers)
@@ -145,6 +161,8 @@ def _part(state: WorkloadState, due: float, numbers: tuple[int, ...]) -> Amounts
 def _count_loops(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, kind: loops.Kind
 ) -> Count:
+    """The count for a run of plain loops, where `loops.py` says what each seat owes."""
+
     def due(number: int) -> float:
         return loops.due_of(state, settings, run, number)
 
@@ -154,57 +172,59 @@ def _count_loops(
     datasets: tuple[Amounts, ...] = ()
     if kind == "own":
         wanted = [number for number in taken if unseen or state.seats.taken[number].site]
-        datasets = tuple(_part(state, due(number), (number,)) for number in wanted)
-        whole = _part(state, math.fsum(part.due for part in datasets), taken)
-    elif kind == "duplicate":
-        parts = (_part(state, due(0), (number,)) for number in taken)
+        datasets = tuple(_amounts_of(state, due(number), (number,)) for number in wanted)
+        whole = _amounts_of(state, math.fsum(part.due for part in datasets), taken)
+    elif kind == "duplicate":  # the sites repeat each other's work, so the furthest one counts
+        parts = (_amounts_of(state, due(0), (number,)) for number in taken)
         whole = max(parts, key=lambda part: part.merged, default=Amounts(0.0, 0.0, 0.0))
     else:
         whole_due = math.fsum(map(due, range(settings.M))) if kind == "marked" else due(0)
-        whole = _part(state, whole_due, taken)
+        whole = _amounts_of(state, whole_due, taken)
     unseen_due = 0.0 if kind == "marked" else len(unseen) * whole.due / max(1, len(datasets))
     length: LengthKind = "estimated" if unseen_due else "known"
-    return Count(
-        whole, datasets, unseen, unseen_due, length if loops.is_guess_right(state) else "unknown"
-    )
+    if not loops.is_length_as_planned(state):
+        length = "unknown"
+    return Count(whole, datasets, unseen, unseen_due, length)
 
 
 def is_enough(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, *, is_final: bool
 ) -> bool:
-    """Whether the run is complete: by what is merged if the count `is_final`, and otherwise by what
-    is trained.
+    """Whether the run has at least `ENOUGH` of all that is due, or its trainers stopped early.
+
+    If `is_final`, only merged work counts. Otherwise work that is expected to be merged counts too.
     """
-    found, taken = count(state, settings, run), state.seats.taken
-    if found.unseen:
+    counted, taken = count(state, settings, run), state.seats.taken
+    if counted.unseen:
         return False
     stopped = [number for number, seat in taken.items() if _has_stopped_early(state, run, seat)]
-    if stopped and shares.are_in_force(state, run):  # no other data may be trained without its own
+    # With non-IID data, the other sites can't train on without the data of a site that stopped.
+    if stopped and shares.are_in_force(state, run):
         return True
 
     def has_enough(part: Amounts) -> bool:
         numbers = part.seats or tuple(taken)
-        if stopped and (part is found.whole or not {*stopped}.isdisjoint(numbers)):
+        if stopped and (part is counted.whole or not {*stopped}.isdisjoint(numbers)):
             return True
         amount = part.merged if is_final else part.trained
-        # Each site's last step may be lost, or may not fit.
-        steps = math.fsum(_step_of(state, run, taken[number]) for number in numbers)
+        # Forgive one step per seat: its last step may be lost, or may not fit into the length.
+        steps = math.fsum(_step_size_of(state, run, taken[number]) for number in numbers)
         return min(amount, part.due) > 0 and amount + steps >= ENOUGH * part.due
 
-    return all(map(has_enough, (*found.datasets, found.whole)))
+    return all(map(has_enough, (*counted.datasets, counted.whole)))
 
 
-def _step_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
+def _step_size_of(state: WorkloadState, run: RunSettings, seat: Seat) -> float:
     return state.length.worth_of(seat.plan) if run.unit == "steps" else state.view.usual_step.tokens
 
 
 def _has_stopped_early(state: WorkloadState, run: RunSettings, seat: Seat) -> bool:
-    """A plain loop's early end changes what is due instead."""
+    """Whether the seat's trainer stopped early. A plain loop's early end changes what is due."""
     return seat.end is not None and seat.end.is_early and not state.length.ends_with_loops(run)
 
 
 def tally(state: WorkloadState, run: RunSettings, merge: Merge, spent_before: int) -> None:
-    """Add a new version to its seats. After a rollback, their amounts are only estimates."""
+    """Add a merge's work to its sites and seats. A rollback scales the seats' work down."""
     if merge.is_rollback and spent_before:
         for seat in state.seats.taken.values():
             seat.work *= state.view.spent / spent_before

@@ -1,31 +1,32 @@
-"""How long a run is. It is never longer than its config, unless the user has said so.
+"""Decides how long a run is. It is never longer than its config, unless the user has said so.
 
 A run file may give a length. Otherwise the run is as long as its *founders'* jobs would be on one
-machine. Those are the first M trusted sites, as far as they come while the run waits for them. Of
-their jobs, the one that reads the most rows wins. With M = 2, and 40 steps in every config:
+machine. The founders are the first M trusted sites, if they join while the run waits for them. The
+job that reads the most samples wins. Each joining site gets a *role*, which says what it does to
+the length. With M = 2, and 40 steps in every config:
 
-    who joins   rows in a step   its role   the run's length
-    a           8                founds     320 rows
-    b           16               founds     640
-    c           64               follows    640     it takes fewer steps
-    b again     16               edits      1,280   if the user has changed b's config to 80 steps
+    who joins   samples in a step   its role   the run's length
+    a           8                   founds     320 samples
+    b           16                  founds     640
+    c           64                  follows    640     it takes fewer steps
+    b again     16                  edits      1,280   the user has changed b's config to 80 steps
 
-**Epochs add up over the sites' own data, if the user has said that they have their own**: with the
-setting `data`, or with commands that name different data. Three epochs, for example:
+Epochs add up over the sites' datasets if the user has declared that the sites have their own data,
+with the setting `data` or with commands that name different data. With three epochs:
 
-    who joins   its command names   its data   its role   the run's length
-    a           reefs.jsonl         800 rows   founds     2,400 rows
-    b           deserts.jsonl       400        founds     3,600
-    c           reefs.jsonl         800        follows    3,600   the same data counts once
-    d           moors.jsonl         100        adds       3,900
-    e           reefs.jsonl         799        is refused         see `undeclared`
+    who joins   its command names   samples   its role     the run's length
+    a           reefs.jsonl         800       founds       2,400 samples
+    b           deserts.jsonl       400       founds       3,600
+    c           reefs.jsonl         800       follows      3,600   the same data counts once
+    d           moors.jsonl         100       adds         3,900
+    e           reefs.jsonl         799       is refused           see `why_undeclared`
 
-**Trainers and plain loops differ.** The run stops a trainer when the length is trained. A plain
-loop ends by itself, and its length is only a guess until then (`loops.py`).
+The run stops a trainer when the length is trained. A *plain loop* ends by itself instead, and its
+length is only a guess until then (`loops.py`).
 
-**The unit** is tokens if the run file says so, and otherwise rows. If the first site doesn't say
-how many rows its steps have, all steps count as one. The unit never changes, because the log has
-amounts in it. People are shown steps of the largest founder's config (`in_config_steps`).
+The length's unit is tokens if the run file says so, and otherwise samples. If the first site
+doesn't say how many samples a step has, every step counts as 1. The unit never changes, because the
+log has amounts in it. Users are shown steps of the largest founder's config (`in_config_steps`).
 """
 
 from __future__ import annotations
@@ -42,8 +43,11 @@ from atoll.core.reasons import Reason
 from atoll.core.settings import LARGEST_BUDGET, RunSettings
 
 DataRule = Literal["auto", "own", "same"]
+"""Whether the sites have their own data or the same. With "auto", their commands tell."""
 FOUNDS, EDITS, ADDS, FOLLOWS = "founds", "edits", "adds", "follows"
-"""What a trusted site's job does to the length when the site joins."""
+"""The roles: a joining site sets the length as a founder, changes it with an edited config, adds
+the epochs of a new dataset, or leaves it alone.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,35 +59,36 @@ class Situation:
     others: Mapping[str, Plan]
     """The plans of the other trusted sites that are training, or are only away for now."""
     before: Plan | None
-    """The site's plan in its last life."""
+    """The site's plan when it last joined; None if it is new, or stated no job."""
 
 
 @dataclass(slots=True)
 class Length:
-    """A run's length. Only records change it, through the last methods below."""
+    """A run's length. Only log records change it. The field names are stored in snapshots."""
 
     plans: dict[str, Plan] = field(default_factory=dict)
-    """Those that count, by site."""
+    """The plans that determine the length, by site."""
     founders: list[str] = field(default_factory=list)
     founded_s: float = 0.0
     """When the last founder joined, or training began if that was later."""
     data: DataRule = "auto"
     """What the user has said about the sites' data."""
     step_size: int = 0
-    """The rows in the largest step of a founder; 0 if all steps count as one."""
+    """The samples in the largest step of a founder; 0 if every step counts as 1."""
     config_step_size: int = 1
-    """The same for the largest step of a config, before its batch was divided."""
+    """The samples in the largest step of a founder's config, before Atoll divided its batch."""
     planned: int = 0
-    """What the plans come to."""
+    """The length that `plans` give."""
     by_dataset: dict[str, int] = field(default_factory=dict)
-    """What the epochs over each dataset come to."""
+    """The samples in all epochs over each dataset, by `key_of`."""
     resumed: int = 0
-    """How much of it the checkpoint had already trained whose weights the run begins with."""
+    """How much of `planned` was already trained in the checkpoint from which the run begins."""
     checkpoint: Plan = field(default_factory=Plan)
-    """The plan of the site that has loaded it."""
+    """The plan of the site that loaded the run's initial weights."""
     extra: int = 0
-    """How much longer the run is, for non-IID data that was behind."""
+    """How much the run was lengthened for non-IID data that was behind (`late_data.py`)."""
     has_whole_loops: bool = False
+    """Whether the length comes from plain loops alone, and from no trainer."""
 
     # ------------------------------------------------------------ how long the run is
 
@@ -102,10 +107,12 @@ class Length:
         return asked - self.skipped(run) + self.extra if asked else 0
 
     def skipped(self, run: RunSettings) -> int:
-        """What an earlier run or a checkpoint has done. It is no part of `total`, or of what is
-        spent. Learners and people get it added to both, so that schedules go on where they were.
+        """How much an earlier run or a checkpoint has already trained.
+
+        This isn't part of `total`. Sites and users see it added to both the length and the
+        progress, so that schedules continue where they were.
         """
-        if self.ends_with_loops(run):  # they start from their beginning
+        if self.ends_with_loops(run):  # plain loops start from their beginning
             return 0
         asked = self._asked(run)
         if run.done_before or run.budget:
@@ -113,15 +120,16 @@ class Length:
         return max(0, min(self.resumed, asked - 1))
 
     def _asked(self, run: RunSettings) -> int:
+        """The length that the user asked for: in the run file, or else in the sites' configs."""
         given = run.budget_tokens or min(LARGEST_BUDGET, run.budget_steps * self.config_step_size)
         return given or self.planned
 
     def size_of(self, step_size: int) -> int:
-        """How much a step with so many rows counts. If they are unknown, as much as the largest."""
+        """How much a step with `step_size` samples counts. For 0, as much as the largest step."""
         return (step_size or self.step_size) if self.step_size else 1
 
     def worth_of(self, plan: Plan | None) -> int:
-        """How much a site's step counts, if it has whole batches."""
+        """How much one step of a site with this plan counts, if it has whole batches."""
         return self.size_of(plan.assignment.step_size if plan else 0)
 
     def key_of(self, plan: Plan) -> str:
@@ -137,16 +145,17 @@ class Length:
         return {key: due - skipped.get(key, 0) for key, due in self.by_dataset.items()}
 
     def in_config_steps(self, amount: int, run: RunSettings) -> int:
-        """A part of the length as people see it: in tokens, or in steps of the largest config."""
+        """An amount of work as users see it: in tokens, or in steps of the largest config."""
         return amount if run.unit == "tokens" else round(amount / self.config_step_size)
 
     # ------------------------------------------------------------ who may change it
 
-    def undeclared(
+    def why_undeclared(
         self, name: str, plan: Plan, others: Mapping[str, Plan], run: RunSettings
     ) -> Reason | None:
-        """Why a site can't join these others: its epochs are over other data, which the user hasn't
-        declared. Adding them up could double the run, and counting them once would skip rows.
+        """Refuse a site whose epochs are over different data that the user hasn't declared.
+
+        Adding up its epochs could double the run, and counting them once would skip samples.
         """
         if run.budget or run.data_rule != "auto" or self.data != "auto" or not plan.job.epochs:
             return None
@@ -159,7 +168,7 @@ class Length:
         return None
 
     def role_of(self, name: str, plan: Plan | None, now: Situation, run: RunSettings) -> str:
-        """What this site's plan does to the length."""
+        """What a joining site's plan does to the length: `FOUNDS`, `EDITS`, `ADDS` or `FOLLOWS`."""
         if now.is_founding:
             return FOUNDS
         if plan is None or not (plan.assignment.steps or plan.job.ends_itself):
@@ -167,7 +176,7 @@ class Length:
         if self._is_edited(plan, now):
             # A loop that resumes from its own checkpoint looks shorter, but the run isn't.
             may_shorten = not (now.has_ended or (self.has_whole_loops and plan.job.ends_itself))
-            is_longer = self._with(name, plan, EDITS, run) > self.planned
+            is_longer = self._planned_with(name, plan, EDITS, run) > self.planned
             return EDITS if may_shorten or is_longer else FOLLOWS
         if now.has_ended or not plan.job.epochs:
             return FOLLOWS
@@ -175,8 +184,10 @@ class Length:
         return FOLLOWS if after.key_of(plan) in map(after.key_of, self.plans.values()) else ADDS
 
     def _is_edited(self, plan: Plan, now: Situation) -> bool:
-        """Whether the user has changed the config. A site that comes to others with another length
-        doesn't show that, and neither does a machine with a larger batch.
+        """Whether the user has changed the length in this site's config.
+
+        A new site with another length only counts as an edit if no other site is training. A larger
+        batch isn't an edit.
         """
         length = _length_in(plan.job)
         if now.before is None:
@@ -186,14 +197,16 @@ class Length:
         do_all_agree = all(_epoch_of(plan) == _epoch_of(other) for other in now.others.values())
         return length != _length_in(now.before.job) or (has_new_epochs and do_all_agree)
 
-    def _with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
-        """What would be planned."""
+    def _planned_with(self, name: str, plan: Plan, role: str, run: RunSettings) -> int:
+        """What `planned` would be after this site had joined with this role."""
         trial = replace(self, plans=dict(self.plans))
         trial.follow(name, plan, role, run.data_rule, self.founded_s)
         return trial.planned
 
     def may_grow_for(self, name: str, plan: Plan | None, run: RunSettings) -> bool:
-        """Whether the run may become longer, so that this site's data gets its share."""
+        """Whether the run may grow for this site's share: it is a founder, or its data is
+        declared.
+        """
         if name in self.founders or self.rule_with(run.data_rule) == "own":
             return True
         known = {other.dataset.declared_as for other in self.plans.values()}
@@ -202,7 +215,9 @@ class Length:
     # ------------------------------------------------------------ records
 
     def follow(self, name: str, plan: Plan | None, role: str, data: str, now_s: float) -> None:
-        """A trusted site has joined. `data` is the run's `data_rule` at that time."""
+        """Apply the record of a trusted site's join. `data` is the run's `data_rule` at that
+        time.
+        """
         before, self.data = self.data, self.rule_with(data)
         if role == FOLLOWS:
             if self.data != before:
@@ -222,11 +237,13 @@ class Length:
             self.begin_with(plan if is_first else self.checkpoint)
 
     def recount(self) -> None:
-        """Work out the length again, for a snapshot that lacks some of it."""
+        """Compute the length again, for an old snapshot that lacks some of the fields."""
         self._add_up()
 
     def begin_with(self, plan: Plan) -> None:
-        """The run begins with the weights of a site that has this plan."""
+        """Note that the run begins with the weights, and the checkpoint, of a site with this
+        plan.
+        """
         share = min(1.0, plan.job.steps_done / max(1, plan.job.total_steps))
         # A checkpoint has seen nothing of the other sites' own data.
         whole = self._amount_of(plan) if self.adds_up else self.planned
@@ -236,11 +253,14 @@ class Length:
         return plan.assignment.steps * self.worth_of(plan)
 
     def rule_with(self, rule: str) -> DataRule:
-        """The rule in force with this setting. Taking it away again mustn't shorten the run."""
+        """The data rule in force with this setting.
+
+        "auto" keeps the earlier rule, so that removing the setting doesn't shorten the run.
+        """
         return "own" if rule == "own" else "same" if rule == "same" else self.data
 
     def _at_size_of_run(self, name: str, plan: Plan) -> Plan:
-        """A new number of steps means steps of the size that they had before."""
+        """An edited plan with its old step size, so that only its number of steps changes."""
         if plan.job.epochs or plan.job.ends_itself:
             return plan
         sized = replace(plan.assignment, step_size=self.config_step_size, division=1)
@@ -249,19 +269,17 @@ class Length:
         return replace(plan, assignment=replace(sized, steps=plan.job.steps * sized.division))
 
     def _add_up(self) -> None:
-        """Work out what the plans come to. A trainer has no end of its own, so one is enough to
-        make the run a `Budget`.
-        """
+        """Compute `planned` from `plans`. Plain loops only count if no trainer gives a length."""
         loops = {name: plan for name, plan in self.plans.items() if plan.job.ends_itself}
-        counted = {
+        trainers = {
             name: plan
             for name, plan in self.plans.items()
             if plan.assignment.steps and name not in loops
         }
-        self.has_whole_loops = bool(loops) and not counted
-        fixed = 0
+        self.has_whole_loops = bool(loops) and not trainers
+        fixed = 0  # the longest of the lengths that are given in steps
         by_data: dict[str, int] = {}
-        for plan in (counted or loops).values():
+        for plan in (trainers or loops).values():
             amount = self._amount_of(plan)
             if plan.job.epochs:
                 key = self.key_of(plan)

@@ -1,7 +1,10 @@
-"""A shuffled order of items, computed index by index.
+"""A shuffled order of a dataset's items, computed index by index.
 
-The permutation is never stored, so a data set of 10^10 items costs no more than one of ten. For
-every size and seed `permuted` is a bijection of range(size), the same on every machine.
+`learner/data.py` uses it to turn leased positions into sample indices. Every site computes the same
+order from the same seed, so the syncer only has to hand out positions.
+
+The permutation is never stored, so a dataset of 10^10 items costs no more than a dataset of ten.
+For every size and seed, `permuted` is a bijection of range(size).
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ def permuted(index: int, size: int, seed: int) -> int:
 
     A Feistel network permutes range(n), where n is the smallest power of four that is at least
     `size`. If the result is outside range(size), the network is applied again. On average this
-    takes at most four passes.
+    takes at most four tries.
     """
     half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
     mask, value = (1 << half_bits) - 1, index

@@ -1,4 +1,14 @@
-"""What a site is told to do next: which data to read, at which learning rate, and when to stop."""
+"""Builds a site's *orders*: which data to read, at which learning rate, and when to stop.
+
+The orders are a `RunProgress`, which the syncer sends with every message to the site.
+`progress_for` only collects what other modules have decided. The remaining functions hand out the
+data, and log it so that a restarted syncer knows who has read what:
+
+- A dataset is handed out in *leases*, which are ranges of samples (`leases.py`). A site asks to
+  keep some in reserve. If it asks for 3 and has 1 that it hasn't begun, `grant_leases` adds 2.
+- A stream can't be leased. Instead the log keeps the position that each *seat*, a site's numbered
+  place in the run, has reached (`seats.py`).
+"""
 
 from __future__ import annotations
 
@@ -7,7 +17,7 @@ from atoll.core.method.interface import MemberView, Recorder
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING
-from atoll.core.workload import learning_rate, loops, progress, slices
+from atoll.core.workload import learning_rate, loop_seats, progress, slices
 from atoll.core.workload.leases import MOST_AHEAD, fields_of
 from atoll.core.workload.state import WorkloadState
 
@@ -15,12 +25,12 @@ from atoll.core.workload.state import WorkloadState
 def progress_for(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, member: MemberView
 ) -> msg.RunProgress:
-    """What this learner is told about the run."""
+    """The orders for one site, with the run's progress."""
     skipped, length = state.length.skipped(run), state.length.total(run)
     site, book = state.sites.get(member.name), state.leases
     seat = site.seat if site else member.incarnation
     lease_items = book.size and book.size * book.span_for(state.plan_of(member))
-    stretches = loops.stretches_for(state, run, member)
+    stretches = loop_seats.stretches_for(state, run, member)
     return msg.RunProgress(
         merged=state.length.in_config_steps(skipped + min(state.view.spent, length), run),
         budget=max(1, state.length.in_config_steps(skipped + length, run)),
@@ -46,7 +56,7 @@ def progress_for(
 
 
 def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> None:
-    """Grant leases until the site has its reserve. It hears of each once that is on disk."""
+    """Grant leases until the site has its reserve. The site hears of each once it is on disk."""
     book, said, incarnation = state.leases, member.said, member.incarnation
     book.begin(incarnation, said.lease, said.step)
     if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
@@ -54,9 +64,10 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
     for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
         span = book.span_for(state.plan_of(member))
+        # Single returned blocks go to the sites with the smallest leases, which they fit best.
         readers = [other for other in state.view.trusted() if state.has_leases_for(other)]
-        is_finest = all(span <= book.span_for(state.plan_of(other)) for other in readers)
-        lease = book.grant(incarnation, span, takes_rests=is_finest)
+        has_smallest_span = all(span <= book.span_for(state.plan_of(other)) for other in readers)
+        lease = book.grant(incarnation, span, takes_leftovers=has_smallest_span)
         fields = {
             "lease": str(lease.number),
             **fields_of(lease),
@@ -68,7 +79,10 @@ def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> Non
 
 
 def end_leases(state: WorkloadState, member: MemberView, with_ordered: bool, out: Recorder) -> None:
-    """End the leases whose work is in every fragment, or will be after the ordered merges."""
+    """Log as done each lease of this site whose work is merged into every fragment.
+
+    If `with_ordered`, merges that have been started but not yet saved count too.
+    """
     if not state.leases.held_by(member.incarnation):
         return
     step = state.view.merged_step(member.name, with_ordered)
@@ -80,12 +94,12 @@ def end_leases(state: WorkloadState, member: MemberView, with_ordered: bool, out
 def record_stream_position(
     state: WorkloadState, settings: ProtocolSettings, member: MemberView, out: Recorder
 ) -> None:
-    """Write down how far a site has read in its stream: every H steps, and when it stops."""
-    site, row = state.sites.get(member.name), member.said.received.stream_position
-    if site is None or row in (0, state.seats.rows.get(site.seat)):
+    """Log how far a site has read in its stream: once a round (H steps), and when it stops."""
+    site, position = state.sites.get(member.name), member.said.received.stream_position
+    if site is None or position in (0, state.seats.rows.get(site.seat)):
         return
     life = state.life_of(member)
     if member.step >= life.seated_step + settings.H or member.has_stopped or member.said.leaving:
         life.seated_step = member.step
-        reason = Reason("seat", f"{member.name} has read {row} rows of its stream")
-        out.record("seat", {"seat": str(site.seat), "row": str(row)}, reason, wait=False)
+        reason = Reason("seat", f"{member.name} has read {position} samples of its stream")
+        out.record("seat", {"seat": str(site.seat), "row": str(position)}, reason, wait=False)

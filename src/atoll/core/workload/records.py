@@ -1,13 +1,21 @@
-"""How the log's records change the workload's state. The same code runs live and after a restart.
+"""Applies the log's records to the workload's state.
 
-    incarnation, departed      a life has begun, or has ended
-    phase                      the run has entered a phase
-    listed                     `atoll up` has started these sites         `absences.py`
-    finished, retired, gave_up a site won't be back
-    lease, read                samples were leased, or are in the model   `leases.py`
-    seat                       how far a seat has read in its stream      `seats.py`
-    loop, slices               a plain loop's seat, and its slices        `loops.py`, `slices.py`
-    non-iid                    the data has turned out to be non-IID      `shares.py`
+The syncer writes each lasting decision to its log as a *record*: a kind, and fields that are
+strings. The same code applies a record live and after a restart, so both give the same state.
+
+    incarnation, departed        a site has joined, or has left           `joining.py`
+    phase                        the run has entered a phase
+    listed                       `atoll up` has started these sites       `absences.py`
+    finished, retired, gave_up   a site won't be back                     `absences.py`
+    lease, read                  samples were leased, or are in the model `leases.py`
+    seat                         how far a seat has read in its stream    `seats.py`
+    loop                         which seat a plain loop has              `loop_seats.py`
+    slices                       how the seats divide each batch          `slices.py`
+    non-iid                      the data has turned out to be non-IID    `shares.py`
+
+A *life* lasts from when a site joins until it leaves, and its number is the *incarnation*. A *seat*
+is a numbered place in the run, which a replacement site inherits. Some fields say "row" for a
+sample, because old logs must stay readable.
 
 The method applies each record after this module, so `state.view` shows the run as it was before.
 """
@@ -63,20 +71,19 @@ def apply(state: WorkloadState, settings: ProtocolSettings, kind: str, fields: F
         case "loop" if "seat" in fields:  # Atoll 0.6 had no seats for loops
             _seat_loop(state, settings.P, fields)
         case "slices":
-            _divide(state, fields)
+            _add_slicings(state, fields)
         case "non-iid":
             state.non_iid_why, state.length.extra = fields["why"], int(fields["extra"])
 
 
 def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
+    """Apply an `incarnation` record: a site has joined or rejoined."""
     view, name = state.view, fields["learner"]
     old = view.roster.members.get(name)
     if old is not None and old.incarnation > int(fields["incarnation"]):
-        return  # another process was faster
-    is_new, is_new_process = (
-        name not in view.processes,
-        view.processes.get(name) != fields["process"],
-    )
+        return  # a newer life of this site has already begun
+    is_new = name not in view.processes
+    is_new_process = view.processes.get(name) != fields["process"]
     if is_new_process and name in state.sites:
         state.sites[name].begin_process()
     life = Life(Plan.from_record(fields), fields.get("training", ""))
@@ -90,7 +97,7 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
         state.sites.pop(name, None)  # the name may have been a trusted site's
     else:
         _note_trusted_site(state, M, name, is_new)
-    if is_new:
+    if is_new:  # it replaces the site that has been missing longest, if it can
         replaceable = (other for other in state.missing if absences.may_replace(state, name, other))
         life.in_place_of = next(replaceable, "")
     state.missing.pop(life.in_place_of if is_new else name, None)
@@ -106,6 +113,7 @@ def _begin_life(state: WorkloadState, M: int, fields: Fields) -> None:
 
 
 def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) -> None:
+    """Create or update the `TrustedSite` of a site that has just joined."""
     life = state.lives[name]
     if not state.sites:
         state.first_training, state.outer_momentum = life.training, outer_momentum(M)
@@ -121,13 +129,15 @@ def _note_trusted_site(state: WorkloadState, M: int, name: str, is_new: bool) ->
 
 
 def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
-    """A site keeps its seat, unless another has got it meanwhile. Otherwise it inherits the first
-    free seat that had the same data, or gets a new one.
+    """Give a joining site a seat.
+
+    A site keeps its seat, unless another site has taken it meanwhile. Otherwise it inherits the
+    first free seat that had the same dataset, or gets a new seat.
     """
     plan, taken = state.lives[name].plan or NO_PLAN, state.seats.taken
     here = [member.name for member in state.view.roster.everybody()]
     expected = {*here, *state.missing, *state.listed}
-    in_use = {state.sites[other.name].seat for other in _trusted_beside(state, name)}
+    in_use = {state.sites[other.name].seat for other in _other_trusted_sites(state, name)}
     own = [number for number, seat in taken.items() if seat.site == name]
     free = [
         number
@@ -135,7 +145,8 @@ def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
         if seat.site not in expected and number not in in_use and seat.end is None
         if seat.plan.dataset.id == plan.dataset.id
     ]
-    number = next(iter(own or free), min({*range(len(taken) + 1)} - taken.keys()))
+    first_unused = min({*range(len(taken) + 1)} - taken.keys())
+    number = next(iter(own or free), first_unused)
     seat, site = taken.setdefault(number, Seat(plan=plan)), state.sites[name]
     site.is_too_late = False
     if is_new_process:
@@ -143,23 +154,24 @@ def _take_seat(state: WorkloadState, name: str, is_new_process: bool) -> None:
         site.has_finished = seat.is_whole = False
         if not plan.assignment.ends_itself:
             seat.end = None
+    # A loop that resumes from its own checkpoint has fewer steps left, but its seat isn't shorter.
     is_resumed = plan.job.ends_itself and plan.job.total_steps < seat.plan.job.total_steps
     seat.plan = replace(seat.plan, dataset=plan.dataset) if is_resumed else plan
     seat.site, site.seat = name, number
 
 
-def _trusted_beside(state: WorkloadState, name: str) -> list[MemberView]:
+def _other_trusted_sites(state: WorkloadState, name: str) -> list[MemberView]:
     return [member for member in state.view.trusted() if member.name != name]
 
 
 def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
-    """Take the run's length and its leased dataset from a trusted site, if the record says so."""
+    """Update the run's length and its leased dataset from a trusted site's `incarnation` record."""
     plan, planned = state.lives[name].plan, state.length.planned
     state.length.follow(name, plan, fields["role"], fields["data"], state.view.now_s)
     if plan is None:
         return
     is_longer = state.length.planned > planned and fields["role"] == EDITS
-    is_alone = not any(other.connected for other in _trusted_beside(state, name))
+    is_alone = not any(other.connected for other in _other_trusted_sites(state, name))
     if is_longer and plan.assignment.ends_itself and is_alone:
         state.loops = Loops()  # longer loops start from their beginning
         state.seats.taken = {state.sites[name].seat: Seat(name, plan)}
@@ -168,11 +180,12 @@ def _follow_plan(state: WorkloadState, name: str, fields: Fields) -> None:
         data, size = plan.job.data, int(fields["lease_items"])
         number = state.leases.next_number
         state.leases = LeaseBook(data.num_rows, size, plan.dataset.id, next_number=number)
-        epoch, row = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
-        state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + row // size
+        epoch, offset = divmod(int(fields.get("skipped_rows", 0)), data.num_rows)
+        state.leases.num_dealt = epoch * state.leases.blocks_per_epoch + offset // size
 
 
 def _end_life(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `departed` record. Its `heir` is the site that replaces the departed site, if any."""
     member = state.view.roster.current(fields["learner"], int(fields["incarnation"]))
     if member is None:
         return
@@ -189,6 +202,7 @@ def _end_life(state: WorkloadState, fields: Fields) -> None:
 
 
 def _enter_phase(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `phase` record. Its `initialiser` is the site that sent the initial weights."""
     old, new = state.view.phase, fields["phase"]
     if old == INITIAL and new != SUSPENDED:
         state.length.founded_s = state.view.now_s
@@ -199,17 +213,22 @@ def _enter_phase(state: WorkloadState, fields: Fields) -> None:
 
 
 def _finish(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `finished` record: a site's loop has ended by itself."""
     name, site = fields["learner"], state.sites[fields["learner"]]
     end = LoopEnd(**json.loads(fields["end"]))
     site.has_finished = end.is_final
     state.seats.taken[site.seat].end = end
-    for seat in state.seats.taken.values() if end.is_final else ():
-        seat.is_whole &= not seat.began_at  # it only led because the end was unknown
-    if end.is_final and "is_needed" not in fields:
+    if not end.is_final:
+        return
+    for seat in state.seats.taken.values():
+        # A restarted loop only counted as whole because no loop had shown where the run ends.
+        seat.is_whole &= not seat.began_at
+    if "is_needed" not in fields:  # non-IID data stays missing
         state.missing.pop(name, None)
 
 
 def _list_sites(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `listed` record. Its `spare` sites have finished, and aren't started again."""
     names, spare = fields["sites"].split(), fields.get("spare", "").split()
     for name in state.listed:
         if name not in names:
@@ -218,7 +237,7 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
                 state.missing.pop(name, None)
     state.listed, state.lists_own_data = names, "has_own_data" in fields
     state.idle_since_s = NEVER
-    for name in names:  # `atoll up` tells us again if it leaves a finished site alone
+    for name in names:
         if name in state.sites:
             state.sites[name].has_finished = name in spare
         if name in state.given_up:
@@ -226,6 +245,7 @@ def _list_sites(state: WorkloadState, fields: Fields) -> None:
 
 
 def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
+    """Apply a `loop` record: a plain loop has begun in a seat, or has moved to another seat."""
     name, number = fields["learner"], int(fields["seat"])
     site = state.sites[name]
     if number != site.seat:
@@ -241,16 +261,17 @@ def _seat_loop(state: WorkloadState, P: int, fields: Fields) -> None:
         state.loops.began_s = float(fields["on_time_s"])
 
 
-def _divide(state: WorkloadState, fields: Fields) -> None:
+def _add_slicings(state: WorkloadState, fields: Fields) -> None:
+    """Apply a `slices` record. It replaces all slicings from its first position on."""
     new = [
         Slicing(first_sample, period, {int(seat): BatchSlice(*slices[seat]) for seat in slices})
         for first_sample, period, slices in json.loads(fields["divisions"])
     ]
     loops = state.loops
-    kept = [division for division in loops.divisions if division.first_sample < new[0].first_sample]
+    kept = [slicing for slicing in loops.divisions if slicing.first_sample < new[0].first_sample]
     loops.divisions = [*kept, *new]
     for number, seat in state.seats.taken.items():
         seat.is_whole &= number in new[0].slices  # its loop will skip batches
-    for division in new:
-        starts = [part.start for part in division.slices.values()]
+    for slicing in new:
+        starts = [part.start for part in slicing.slices.values()]
         loops.have_overlapped |= starts.count(0) > 1

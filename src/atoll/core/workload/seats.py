@@ -1,17 +1,18 @@
-"""The places in a run. Work is counted and data is divided by seat, never by a site's name.
+"""Seats: the numbered places in a run. Work is counted and data is divided by seat, not by name.
 
-Each trusted site has a *seat*, numbered from 0 in the order of arrival. A site that is restarted
-keeps its seat, and one that replaces another inherits it, with all that the seat has done.
+Each trusted site has a seat, numbered from 0 in the order of arrival (`records.py` assigns them). A
+restarted site keeps its seat. A site that replaces another inherits its seat, with all the work
+that the seat has done.
 
-**A stream** has no indices, so its samples can't be leased. Instead each seat takes every M-th
-sample (`learner/dataloader/streams.py`). With M = 2:
+Seats also divide a stream, which has no indices and so can't be leased. With M sites, each seat
+takes every M-th sample (`learner/dataloader/streams.py`). With M = 2:
 
-    a and b have read up to samples 900 and 700    the log has that, at most H steps later
+    a and b have read up to samples 900 and 700    the log has that, at most one round later
     b is restarted                                 it skips to sample 700
     c joins                                        from sample 900 on there are three seats
 
-After a crash, a site goes on from the position in the log. So it reads again about as much as it
-has lost of its work. `slices.py` does the same for the batches of a plain loop.
+After a crash, a site continues from the position in the log, so it reads again about as much as it
+has lost. `slices.py` does the same for a *plain loop*: a script that runs to its own end.
 """
 
 from __future__ import annotations
@@ -21,28 +22,31 @@ from dataclasses import dataclass, field
 from atoll.core.plans import Plan
 
 ENOUGH = 0.95
-"""The share of its work that a complete run has in the model (`ledger.py`). Leases miss 0.5 to 1.7%
-of the samples, and a loop that lost a site kept its gain with 86% (docs/results.md)."""
+"""The fraction of its length that a run needs in the model to be complete (`ledger.py`).
+
+Leases miss 0.5 to 1.7% of the samples, and a loop that lost a site kept its gain with 86%
+(docs/results.md).
+"""
 MOST_ADDED = 32
-"""Further sites share a stream's seat with another."""
+"""How many seats can be added to a stream. Further sites share a seat's samples."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoopEnd:
-    """How a seat's loop has ended by itself."""
+    """How a seat's loop ended, when it ended by itself and wasn't stopped by the run."""
 
     work: float
     """How long the loop has turned out to be, in the unit of the run's length."""
     position: int
-    """Where it has ended in the run's order, if it is sliced."""
+    """The sample position at which the loop ended, if it trained on slices (`slices.py`)."""
     is_early: bool
-    """Whether that is somewhere else than its config says, as with early stopping."""
+    """Whether the loop's length differed from its config's, as with early stopping."""
     is_confirmed: bool
-    """False until its command has succeeded. A script may catch an error, and exit."""
+    """Whether the site's command has succeeded. Until then, an error may have ended the loop."""
 
     @property
     def is_final(self) -> bool:
-        """Whether the run can rely on it. A loop that has done all of its steps hasn't failed."""
+        """Whether the run can rely on this end: it is confirmed, or the loop did all its steps."""
         return self.is_confirmed or not self.is_early
 
 
@@ -51,53 +55,55 @@ class Seat:
     """One place in a run. Only records and merges change it."""
 
     site: str = ""
-    """The site that has it, or had it last. Empty once the user has removed that site."""
+    """The site that has the seat, or had it last. Empty once the seat has been vacated."""
     plan: Plan = field(default_factory=Plan)
-    """That site's. A loop that resumes from its own checkpoint doesn't shorten it."""
+    """That site's plan. If its loop resumed from a checkpoint, this keeps the full length."""
     work: float = 0.0
-    """How much of its training is in the model, in the unit of the run's length."""
+    """How much of the seat's training is in the model, in the unit of the run's length."""
     positions: dict[int, int] = field(default_factory=dict)
-    """For each fragment, how far the merged steps of a sliced loop reach."""
+    """For each fragment of the model, the sample position that a sliced loop's merged steps
+    reach.
+    """
     began_at: float = 0.0
-    """Where its latest loop has begun, in the unit of `work`."""
+    """How far the seat had come when its latest loop began, in the unit of `work`."""
     is_whole: bool = False
-    """Whether its loop runs to its own end (`loops.py`)."""
+    """Whether its loop runs to its own end, instead of being stopped by the run (`loops.py`)."""
     end: LoopEnd | None = None
 
     def position(self, P: int) -> int:
-        """Where a restarted sliced loop goes on: half of the fragments have the work up to here."""
+        """Where a restarted sliced loop continues: the median position over the P fragments."""
         return sorted(self.positions.get(fragment, 0) for fragment in range(P))[(P - 1) // 2]
 
 
 @dataclass(slots=True)
 class Seats:
-    """Only records and merges change this."""
+    """All seats of a run. Only records and merges change them."""
 
     taken: dict[int, Seat] = field(default_factory=dict)
-    """The seats that a site has ever had."""
+    """Every seat that a site has ever had, by number."""
     rows: dict[int, int] = field(default_factory=dict)
-    """How far each seat has read in its stream."""
+    """How many samples of the stream each seat has got past. Snapshots store this name."""
     added_at: list[int] = field(default_factory=list)
-    """For each seat beyond the first M, the row of the stream from which it exists."""
+    """For each seat beyond the first M, the stream position from which it takes samples."""
 
     def of(self, name: str) -> Seat | None:
         """The seat that a site has, or had last, unless another site has got it since."""
         return next((seat for seat in self.taken.values() if seat.site == name), None)
 
     def vacate(self, name: str) -> None:
-        """A site isn't expected in its seat any more."""
+        """Free the seat of a site that is no longer expected."""
         self.doubt_end_of(name)
         if seat := self.of(name):
             seat.site = ""
 
     def doubt_end_of(self, name: str) -> None:
-        """A site's command hasn't succeeded, so an error may have ended its loop."""
+        """Forget an unconfirmed early end of this site's loop: an error may have caused it."""
         seat = self.of(name)
         if seat is not None and seat.end is not None and not seat.end.is_final:
             seat.end = None
 
-    def take_stream(self, seat: int, M: int, furthest_row: int) -> None:
-        """A site with this seat reads a stream."""
+    def take_stream(self, seat: int, M: int, furthest_position: int) -> None:
+        """Add stream seats up to number `seat`. They begin beyond what any site has read."""
         while M + len(self.added_at) <= seat and len(self.added_at) < MOST_ADDED:
-            self.rows[M + len(self.added_at)] = furthest_row
-            self.added_at.append(furthest_row)
+            self.rows[M + len(self.added_at)] = furthest_position
+            self.added_at.append(furthest_position)

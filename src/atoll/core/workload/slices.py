@@ -1,8 +1,12 @@
-"""Which seat trains on which part of each batch, in a run of plain loops with the same data.
+"""Divides each batch among the seats, in a run of plain loops that have the same data.
 
-The slices of a batch add up to the batch. They are fixed by the batch's *position* in the order
-that all sites draw, and never by the time. So it doesn't matter that one loop is ahead of another.
-An example with batches of 32 samples, and the batches from which each `Slicing` applies:
+A *plain loop* is a script that runs to its own end, so Atoll can only save time by giving it a
+*slice* of each batch. A *seat* is a site's numbered place in the run (`seats.py`). All sites draw
+the same order of samples, and a *position* counts samples in that order.
+
+A `Slicing` fixes every seat's slice from one position on. Slices depend on the position and never
+on the time, so it doesn't matter if one loop is ahead of another. An example with batches of 32
+samples, and one slicing per line:
 
     from batch   seat 0   seat 1
     0            16       16       seat 1's slices are kept for it, however late its site comes
@@ -10,9 +14,8 @@ An example with batches of 32 samples, and the batches from which each `Slicing`
     90           32                its site is gone, and had only trained up to batch 70
     130          22       10       a site has taken seat 1. It first trains batches 70 to 89
 
-A new division begins beyond every batch that any site has drawn, so no sample is dealt twice. A
-slow site is behind by then, so it gets less than its speed suggests, and all loops end together. A
-new shape may make a script compile again, so slices only follow the speeds for a clear gain.
+A new slicing begins beyond every batch that any site has drawn, so no sample is dealt twice.
+`loop_seats.py` calls `divide` about once a second, and `dealing.py` cuts the batches at each site.
 """
 
 from __future__ import annotations
@@ -33,20 +36,23 @@ from atoll.core.states import AWAY
 from atoll.core.workload.state import Slicing, WorkloadState
 
 FEWEST_STEPS = 3
-"""Slices follow the mean time of at least so many steps at each site."""
+"""A site's speed is only known after this many steps with its current slice."""
 NEWS_STEPS = 4
-"""The processes of a site need up to so many steps to agree on the run's news."""
+"""A site's processes need up to this many steps to agree on a message from the syncer."""
 CLEAR_GAIN = 1.1
-"""New slices have to make the slowest loop this many times as fast."""
+"""New slices must make the slowest loop this many times as fast. A new batch shape may make a
+script compile again.
+"""
 PAUSE_STEPS = 10
-"""They also have to gain more than a pause of so many steps could explain. A loop pauses between
-two epochs, and the steps that were timed may include such a pause at only one site."""
+"""New slices must also gain more than a pause of this many steps could explain. A loop pauses
+between epochs, and the timed steps may include such a pause at only one site.
+"""
 MOST_STRETCHES = 64
-"""A site is told so many at a time."""
+"""How many of its future slices a site is told at a time."""
 
 
 def position_of(state: WorkloadState, number: int) -> int:
-    """How far a seat has come: by its site's reports, or else by what is in the model."""
+    """The position that seat `number` has reached, by its site's reports or by its merged work."""
     seat = state.seats.taken.get(number)
     if seat is None:
         return 0
@@ -57,26 +63,26 @@ def position_of(state: WorkloadState, number: int) -> int:
 
 
 def stretches_of(state: WorkloadState, number: int) -> list[Stretch]:
-    """A seat's slices, from its position on."""
-    divisions = state.loops.divisions[_index_at(state, position_of(state, number)) :]
+    """The slices of seat `number` from its position on: one `Stretch` for each slicing."""
+    ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
     return [
-        Stretch(each.first_sample, each.period, each.slices.get(number, NO_SLICE))
-        for each in divisions
+        Stretch(each.first_sample, each.period, each.slices.get(number, NO_SLICE)) for each in ahead
     ]
 
 
-def next_division(state: WorkloadState, number: int) -> Slicing | None:
-    """The division that has a seat's next slice, if it has one."""
+def next_slicing(state: WorkloadState, number: int) -> Slicing | None:
+    """The slicing that has the next slice of seat `number`; None if the seat has no more."""
     ahead = state.loops.divisions[_index_at(state, position_of(state, number)) :]
-    return next((division for division in ahead if number in division.slices), None)
+    return next((slicing for slicing in ahead if number in slicing.slices), None)
 
 
 def _index_at(state: WorkloadState, position: int) -> int:
+    """The index of the slicing that applies at `position`."""
     return max(0, bisect_right(state.loops.divisions, position, key=lambda d: d.first_sample) - 1)
 
 
 def work_left(state: WorkloadState, number: int, end: float) -> float:
-    """What a seat's slices before position `end` add up to."""
+    """The samples in the remaining slices of seat `number`, up to position `end`."""
     position, stretches = position_of(state, number), stretches_of(state, number)
     stops = [*(stretch.first_sample for stretch in stretches[1:]), NEVER]
     return math.fsum(
@@ -89,17 +95,19 @@ def work_left(state: WorkloadState, number: int, end: float) -> float:
 def has_gap(state: WorkloadState, number: int, plan: Plan, end: float) -> bool:
     """Whether a loop in this seat would skip batches before position `end`."""
     return any(
-        number not in division.slices or division.period > plan.job.global_batch_size
-        for division in state.loops.divisions
-        if division.first_sample < end
+        number not in slicing.slices or slicing.period > plan.job.global_batch_size
+        for slicing in state.loops.divisions
+        if slicing.first_sample < end
     )
 
 
 def follow(state: WorkloadState, member: MemberView, is_sliced: bool) -> None:
-    """Note which slice a loop has now, and time its steps from where that slice begins."""
+    """Note which slice a loop has now. If the slice has changed, restart the timing of its
+    steps.
+    """
     number = state.sites[member.name].seat
-    division = next_division(state, number) if is_sliced else None
-    part = WHOLE if division is None else division.slices[number]
+    slicing = next_slicing(state, number) if is_sliced else None
+    part = WHOLE if slicing is None else slicing.slices[number]
     life = state.life_of(member)
     if part != life.part:
         life.part, life.timed_s = part, NEVER
@@ -116,65 +124,85 @@ def divide(
     end: float,
     out: Recorder,
 ) -> None:
-    """Begin a new division if these loops need one. `kept` are the seats that wait for a site, and
+    """Log a new slicing if the seats have changed, or if their speeds call for other slices.
+
+    `members` are the running loops, `kept` are the seats that are reserved for sites to come, and
     `end` is the position at which the loops end.
     """
     if any(member.state == AWAY and member.said.number for member in members):
-        return  # it trains on, and nobody knows how far it has come
-    crew = {state.sites[member.name].seat: member for member in members}
-    seats, divisions = sorted([*crew, *kept]), state.loops.divisions
+        return  # that site may be training on, and nobody knows how far it has come
+    by_seat = {state.sites[member.name].seat: member for member in members}
+    seats, slicings = sorted([*by_seat, *kept]), state.loops.divisions
     plans = [state.plan_of(member) for member in members]
-    timed = {number: _cost_s(state, member) for number, member in crew.items()}
+    timed = {number: _cost_s(state, member) for number, member in by_seat.items()}
     is_timed = not kept and all(timed.values())
     costs_s = timed if is_timed else dict.fromkeys(seats, 1.0)
     period = min(plan.job.global_batch_size for plan in plans)
-    grid = math.lcm(*(plan.job.global_batch_size for plan in plans))
+    grid = math.lcm(*(plan.job.global_batch_size for plan in plans))  # where all batches begin
     first_sample = ceil_div(_first_undealt(state, settings, members), grid) * grid
-    slices = _slices_of(seats, costs_s, plans)
-    last = divisions[-1].slices if divisions else {}
-    if sorted(last) == seats:
-        is_current = all(
-            state.life_of(member).part == last[number] for number, member in crew.items()
-        )
-        if not (is_timed and is_current and first_sample < end):
-            return
-        num_steps = min(member.step - state.life_of(member).timed_step for member in members)
-        gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve it
-        if _longest_s(last, costs_s, {}) < gain * _longest_s(slices, costs_s, {}):
-            return
-        behind = {
-            seat: work_left(state, seat, first_sample) / (end - first_sample) for seat in seats
-        }
-        slices = _slices_of(seats, costs_s, plans, behind)
-        if _longest_s(last, costs_s, behind) < CLEAR_GAIN * _longest_s(slices, costs_s, behind):
-            return
+    last = slicings[-1].slices if slicings else {}
+    if sorted(last) != seats:
+        slices = _slices_of(seats, costs_s, plans)
+    elif is_timed and (faster := _faster_slices(state, by_seat, costs_s, first_sample, end)):
+        slices = faster
+    else:
+        return
     new = [(first_sample, period, slices)]
     # A seat that comes back first trains what it owes. The others keep their slices meanwhile, so
     # that all loops end together.
     staying = [number for number in seats if number in last]
-    owed = [work_left(state, number, first_sample) for number in crew if number not in last]
-    if any(owed) and any(number in crew for number in staying):
-        later_row = first_sample + math.ceil(max(owed) * len(staying) / grid) * grid
+    owed = [work_left(state, number, first_sample) for number in by_seat if number not in last]
+    if any(owed) and any(number in by_seat for number in staying):
+        caught_up_at = first_sample + math.ceil(max(owed) * len(staying) / grid) * grid
         new = [
             (first_sample, period, _slices_of(staying, costs_s, plans)),
-            (later_row, period, slices),
+            (caught_up_at, period, slices),
         ]
     reason = Reason("slices", f"new slices from position {first_sample}")
     out.record("slices", {"divisions": json.dumps(new)}, reason, wait=False)
     out.notify(state.view.roster.members)
 
 
+def _faster_slices(
+    state: WorkloadState,
+    by_seat: dict[int, MemberView],
+    costs_s: dict[int, float],
+    first_sample: int,
+    end: float,
+) -> dict[int, BatchSlice] | None:
+    """New slices for the same seats from `first_sample` on; None unless they are clearly faster.
+
+    A slow site is behind by then, so it gets less than its speed suggests, and all loops end
+    together.
+    """
+    last, seats, members = state.loops.divisions[-1].slices, sorted(by_seat), by_seat.values()
+    is_current = all(state.life_of(by_seat[seat]).part == last[seat] for seat in seats)
+    if not is_current or first_sample >= end:
+        return None
+    plans = [state.plan_of(member) for member in members]
+    num_steps = min(member.step - state.life_of(member).timed_step for member in members)
+    gain = max(CLEAR_GAIN, 1 + PAUSE_STEPS / num_steps / 2)  # two sites would halve the pause
+    by_speed = _slices_of(seats, costs_s, plans)
+    if _longest_s(last, costs_s, {}) < gain * _longest_s(by_speed, costs_s, {}):
+        return None
+    behind = {seat: work_left(state, seat, first_sample) / (end - first_sample) for seat in seats}
+    slices = _slices_of(seats, costs_s, plans, behind)
+    if _longest_s(last, costs_s, behind) < CLEAR_GAIN * _longest_s(slices, costs_s, behind):
+        return None
+    return slices
+
+
 def _first_undealt(
     state: WorkloadState, settings: ProtocolSettings, members: Sequence[MemberView]
 ) -> int:
-    """A position that no loader will have reached before it hears of a new division."""
+    """A position that no loader will have reached before it hears of a new slicing."""
     if not state.loops.divisions:
         return 0
     positions = [position_of(state, number) for number in state.seats.taken]
     positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
     for member in members:
         number, sliced = state.sites[member.name].seat, member.said.received.sliced
-        if next_division(state, number) is not None:
+        if next_slicing(state, number) is not None:
             num_steps = NEWS_STEPS + (settings.beat_s / member.step_s if member.step_s else 0)
             drawn = max(sliced.drawn if sliced else 0, position_of(state, number))
             positions.append(
@@ -196,6 +224,7 @@ def _cost_s(state: WorkloadState, member: MemberView) -> float:
 def _longest_s(
     slices: dict[int, BatchSlice], costs_s: dict[int, float], behind: dict[int, float]
 ) -> float:
+    """The time that the slowest seat needs for its slice and its backlog, up to a common factor."""
     return max((part.size + behind.get(seat, 0)) * costs_s[seat] for seat, part in slices.items())
 
 
@@ -205,6 +234,7 @@ def _slices_of(
     plans: Sequence[Plan],
     behind: dict[int, float] | None = None,
 ) -> dict[int, BatchSlice]:
+    """`slices_for`, with the costs, the backlogs and the result keyed by seat."""
     backlogs = [behind[seat] for seat in seats] if behind else None
     slices = slices_for([costs_s[seat] for seat in seats], plans, backlogs)
     return dict(zip(seats, slices, strict=True))
@@ -213,10 +243,13 @@ def _slices_of(
 def slices_for(
     costs_s: Sequence[float], plans: Sequence[Plan], backlogs: Sequence[float] | None = None
 ) -> list[BatchSlice]:
-    """Deal out a batch in pairs of samples, each to the site that would be done first. `backlogs`
-    is the work that each site has to do before, as a share of the batches to come.
+    """Divide a batch among sites that need `costs_s` per sample, so that they finish together.
 
-    If the batch is too small for all sites, their slices overlap, and add up to more.
+    The batch is dealt in pairs of samples, each to the site that would be done first. With costs of
+    1 and 2, a batch of 32 gives slices of 22 and 10. `backlogs` is the work that each site has to
+    do first, as a fraction of the remaining batches.
+
+    If the batch is too small for all sites, their slices overlap.
     """
     num_pairs = min(plan.job.data.batch_size for plan in plans) // 2
     fewest = min(num_pairs, math.ceil(max(plan.job.least_rows for plan in plans) / 2))

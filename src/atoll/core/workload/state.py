@@ -1,4 +1,15 @@
-"""Everything that the workload knows about a run. `records.py` applies the log to it."""
+"""Everything that the workload knows about a run: its length, its sites, and who has which data.
+
+`WorkloadState` is the root. The other modules of this package are mostly functions of it, and
+`records.py` applies the log to it. It describes a site at three levels:
+
+    Life          from when a site joins until it leaves; also for guests (untrusted sites)
+    TrustedSite   one site name, over all its lives
+    Seat          a numbered place in the run, which a replacement site inherits (`seats.py`)
+
+A *plain loop* is a script that runs to its own end (`loops.py`). Snapshots store these dataclasses
+by field name, so some fields keep an older word, such as "rows" for samples.
+"""
 
 from __future__ import annotations
 
@@ -18,80 +29,94 @@ from atoll.core.workload.length import Length
 from atoll.core.workload.seats import Seats
 
 UNNAMED = "a site that hasn't joined"
+"""Stands in for the name of an expected site, in a run that only knows how many will come."""
 
 
 class Reached(NamedTuple):
-    """How far a plain loop had come at one of its steps. See `Sliced` for the fields."""
+    """How far a plain loop had come at one of its steps (`loop_steps.py`)."""
 
     step: int
     whole_steps: float
+    """Its steps so far, weighted by their slices. Four steps on half of each batch make 2."""
     seat: int
     position: int
+    """The end of its last batch, in samples of the order that all sites share."""
 
 
 @dataclass(slots=True)
 class Life:
-    """What the workload knows about one learner's current life. There is one for each member."""
+    """What the workload knows about a site's current life. Every member of the run has a `Life`."""
 
     plan: Plan | None = None
     training: str = ""
-    """What the learner said about its training: a code from `core/scaling.py`."""
+    """The kind of training that the site reported: a code from `core/scaling.py`."""
     in_place_of: str = ""
-    """The missing site that it replaces, see `absences.py`."""
+    """The missing site that this site replaces, if any (`absences.py`)."""
     counts: float = 1.0
-    """The part of its last merged pseudo-gradient that counted, see `shares.py`."""
+    """The fraction of its last merged pseudo-gradient that counted (`shares.py`)."""
     unmerged: float = 0.0
     """Its work that counts as progress although it isn't merged yet, see `progress.py`."""
     part: BatchSlice = WHOLE
     """Its slice of the next batches, see `slices.py`."""
     timed_step: int = 2
+    """The step from which its speed with that slice is measured."""
     timed_s: float = NEVER
-    """From which step, and since when, its steps with that slice are timed."""
+    """The time of `timed_step`; `NEVER` until that step is reported."""
     reached: list[Reached] = field(default_factory=list)
-    """One for each report of a plain loop whose steps may still be merged."""
+    """A plain loop's position at each reported step that may still be merged."""
     samples: dict[int, str] = field(default_factory=dict)
-    """The checksums of its inputs, see `batch_check.py`."""
+    """Checksums of its inputs, by the first batch that each covers (`batch_check.py`)."""
     seated_step: int = 0
     """Its step when its position in a stream was last recorded, see `seats.py`."""
 
 
 @dataclass(slots=True)
 class TrustedSite:
-    """A trusted site, over all its lives. The first fields are from its latest plan."""
+    """A trusted site, over all its lives."""
 
     plan: Plan | None = None
     rows: int = 0
+    """The samples in its dataset, according to its latest plan."""
     step_size: int = 0
+    """The samples in one of its steps, according to its latest plan."""
     seat: int = 0
-    """See `seats.py`. No two sites that are present have the same."""
+    """The number of its seat. No two sites that are present have the same seat."""
     is_too_late: bool = False
-    """Whether it has only come after the run's end, and so has never had a seat."""
+    """Whether it first joined after the run's end, and so has never had a seat."""
     has_finished: bool = False
     """Whether its loop has ended by itself, so that it won't come back."""
     steps: float = 0.0
-    """Its steps that are in the model, averaged over fragments. `counted` of them count in full."""
+    """Its steps that are in the model, averaged over the fragments."""
     counted: float = 0.0
+    """The part of `steps` that counted, because its data wasn't too far ahead (`shares.py`)."""
     signs: Signs = field(default_factory=Signs)
     losses: RecentLosses = field(default_factory=RecentLosses)
     process_rows: int = 0
     process_tokens: int = 0
-    """What its latest process has trained on. The next two add up its earlier processes."""
+    """The samples (`process_rows`) and tokens that its latest process has trained on."""
     earlier_rows: int = 0
     earlier_tokens: int = 0
+    """The samples (`earlier_rows`) and tokens of all its earlier processes."""
     work: float = 0.0
-    """How much of the run's length it has done. This and the next two are only for people."""
+    """How much of the run's length it has done. This is only shown to users."""
     timed_work: float = 0.0
-    """The work of its steps whose time is known. Together they took `timed_s`."""
+    """The work of its steps whose time is known. With `timed_s`, it gives the speed shown to
+    users.
+    """
     timed_s: float = 0.0
 
     @property
     def fingerprint(self) -> str:
-        """The ID of its dataset if that is verified. Otherwise its data may be of any kind."""
+        """The ID of its dataset if that is verified. Otherwise empty: its data may be of any
+        kind.
+        """
         dataset = (self.plan or NO_PLAN).dataset
         return dataset.id if dataset.is_verified else ""
 
     def begin_process(self) -> None:
-        """A new process counts from 0."""
+        """Move the latest process's counts to the earlier ones, because a new process counts from
+        0.
+        """
         self.earlier_rows = capped_sum(self.earlier_rows, self.process_rows)
         self.earlier_tokens = capped_sum(self.earlier_tokens, self.process_tokens)
         self.process_rows = self.process_tokens = 0
@@ -110,10 +135,11 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class Slicing:
-    """The seats' slices, from one position in the run's order until the next division."""
+    """Each seat's slice of a batch, from position `first_sample` until the next slicing."""
 
     first_sample: int
     period: int
+    """The slices repeat after this many samples: the smallest batch size of any site."""
     slices: dict[int, BatchSlice] = field(hash=False)
 
 
@@ -124,6 +150,7 @@ class Loops:
     began_s: float = -NEVER
     """When the last site that was on time joined."""
     divisions: list[Slicing] = field(default_factory=list)
+    """The run's slicings, in the order of their positions."""
     have_overlapped: bool = False
     """Whether the batch has ever been too small to give each site a slice of its own."""
     have_begun_again: bool = False
@@ -138,7 +165,7 @@ class _WithView:
 
 @dataclass(slots=True)
 class WorkloadState(_WithView):
-    """The state of the user's job. `view` shows the method's state, and must not be changed."""
+    """The root of the workload's state. Its `view` is the method's state, and is read-only."""
 
     leases: LeaseBook = field(default_factory=LeaseBook)
     length: Length = field(default_factory=Length)
@@ -152,42 +179,46 @@ class WorkloadState(_WithView):
     listed: list[str] = field(default_factory=list)
     """The sites that `atoll up` has started last; empty in a run that was started by hand."""
     lists_own_data: bool = False
-    """Whether their commands name different data."""
+    """Whether the commands of the `listed` sites name different data."""
     num_compared: int = 0
     """How often two sites' batches were found to differ (`batch_check.py`)."""
 
     unmerged: float = 0.0
     """The sum of all lives' `unmerged`."""
     progress: float = 0.0
-    """How much of the length is trained. For this and the next fields, see `progress.py`."""
+    """How much of the length is merged, or is expected to be merged (`progress.py`)."""
     done: float = 0.0
-    """`progress` from 0 to 1."""
+    """The run's progress from 0 to 1."""
     due: float = 0.0
     """The length, as far as `ledger.py` knows it."""
     is_trained: bool = False
+    """Whether the whole length is trained, so that the run can end."""
     resting: list[str] = field(default_factory=list)
     """The sites that have to stop because their own part is trained, while the run goes on."""
     idle_since_s: float = NEVER
     """Since when sites have been waiting, while none adds to the model."""
 
     lowest_loss: float = NEVER
-    """The lowest recent loss of any site. This and the next two fields are for `shares.py`."""
+    """The lowest recent loss of any site, for detecting non-IID data (`iid.py`)."""
     non_iid_why: str = ""
     """The sign that the data is non-IID; empty if there has been none."""
     held_since_s: float = NEVER
-    """Since when merges have given trusted work no weight, because some data is too far behind."""
+    """Since when merging has been paused, because some data is too far behind (`shares.py`)."""
 
     first_training: str = ""
-    """What the first trusted site said about its training. Later sites may have loaded a checkpoint
-    of this run, and can't tell that the model was new. The rest is for `learning_rate.py`."""
+    """The kind of training that the first trusted site reported. Later sites may have loaded a
+    checkpoint of this run, and can't tell that the model was new.
+    """
     outer_momentum: float = OUTER_MOMENTUM
     """The run's outer momentum, if it is a fine-tune."""
     is_scaled: bool = False
+    """Whether the learning rate is scaled automatically (`learning_rate.py`)."""
     rate_factor: float = 1.0
+    """The factor for the learning rate of a site with whole batches."""
     scaled_s: float = 0.0
-    """When the factor was last worked out."""
+    """When `rate_factor` and `extent` were last computed."""
     extent: Extent = UNKNOWN
-    """How many steps and rounds the run was then expected to have (`extent.py`)."""
+    """How many steps and rounds the run is expected to have (`extent.py`)."""
 
     def life_of(self, member: MemberView) -> Life:
         """What the workload knows about this member."""
@@ -198,7 +229,7 @@ class WorkloadState(_WithView):
         return self.lives[member.name].plan or NO_PLAN
 
     def worth_of(self, member: MemberView) -> float:
-        """How much a learner's next step counts in a length of steps."""
+        """How much a site's next step counts toward a length that isn't in tokens."""
         life = self.life_of(member)
         return self.length.worth_of(life.plan) * life.part.size
 
@@ -223,8 +254,9 @@ class WorkloadState(_WithView):
         return self.view.is_new_model or self.first_training == NEW_MODEL
 
     def unseen(self, M: int) -> list[str]:
-        """The sites that the run expects, but that have never joined. If it was started by hand,
-        it only knows their number.
+        """The sites that the run expects, but that have never joined.
+
+        A run that was started by hand only knows that M will come, so it lists them as `UNNAMED`.
         """
         too_late = {name for name, site in self.sites.items() if site.is_too_late}
         seen = self.view.processes.keys() - too_late
@@ -235,7 +267,7 @@ class WorkloadState(_WithView):
 
     @property
     def num_joined(self) -> int:
-        """How many sites the run has had, with guests. A replacement isn't another site."""
+        """How many sites have joined, including guests. A site and its replacement count once."""
         return len(self.seats.taken) + len(self.view.processes.keys() - self.sites.keys())
 
     def num_to_come(self, M: int) -> int:

@@ -1,16 +1,21 @@
-"""When a run ends, and how: complete, suspended or incomplete. docs/contract.md has the promises.
+"""Decides when a run ends, and whether it is then complete, suspended or incomplete.
 
-Anything may make a run *begin* to end. After the last merge, only the count decides (`ledger.py`):
+Ending takes two steps. `why_stop` gives a cause for beginning to end. The syncer then merges the
+remaining work, and `judge` picks the outcome by whether enough of the run's length is merged
+(`ledger.py`):
 
-    it began to end because                        enough is merged   otherwise
+    cause          meaning                         enough is merged   otherwise
     trained        all is trained                  complete           it trains on: work was lost
     stopped        `atoll down`, or a limit        complete           incomplete
     nobody_left    all have finished or given up   complete           suspended
     site_missing   sites have waited for another   complete           suspended
     stalled        no site's work counts           complete           suspended
 
-Starting the sites again continues a suspended run. So if that can't help, because all loops have
-ended and no seat owes work, the run is incomplete instead.
+The causes `stopped` and `stalled` come from the method, and not from `why_stop`.
+
+The user can continue a suspended run by starting the sites again. If that can't help, because all
+loops have ended and have no work left, the run is incomplete instead. docs/contract.md lists what
+users are promised.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ from atoll.core.events import NEVER
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import AWAY, Ending, Stop
 from atoll.core.wording import duration, enumerated
-from atoll.core.workload import ledger, loops, shares
+from atoll.core.workload import late_data, ledger, loops, shares
 from atoll.core.workload.state import WorkloadState
 
 ALL_TRAINED = "the run's data is trained"
@@ -27,17 +32,23 @@ ALL_FINISHED = "the training loops have ended by themselves"
 
 
 def why_stop(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> Stop | None:
-    """Why the run has to begin to end now, if it has to. This keeps `idle_since_s` up to date."""
+    """Why the run has to begin to end now; None if it goes on.
+
+    This also updates `idle_since_s`. A run is idle while no site adds to the model and some site
+    is waiting for another. After `max_held_s` of that, the run stops.
+    """
     if state.is_trained:
         return Stop("trained", ALL_TRAINED)
     has_ended = any(seat.end for seat in state.seats.taken.values())
-    is_paused = state.held_since_s != NEVER and bool(shares.absent(state, settings, run))
+    # Merging is paused while non-IID data is absent. Resting sites have trained their own part.
+    is_paused = state.held_since_s != NEVER and bool(shares.absent_sites(state, settings, run))
     is_waiting = has_ended or is_paused or any(map(state.view.roster.present, state.resting))
-    # These could add to the model, though perhaps only once their links are back.
+    # These sites could add to the model, though perhaps only once their links are back.
     able = [each for each in state.view.trusted() if not (is_paused or each.name in state.resting)]
     is_adding = any(member.state != AWAY for member in able)
-    is_going = is_adding or not (is_waiting or state.given_up)
-    if is_going or shares.is_half_reached(state, settings, run):
+    # If all sites are gone and none has finished or failed, the run just waits for them.
+    goes_on = is_adding or not (is_waiting or state.given_up)
+    if goes_on or late_data.is_half_reached(state, settings, run):
         state.idle_since_s = NEVER
         return None
     if not able and ledger.is_enough(state, settings, run, is_final=False):
@@ -76,13 +87,13 @@ def _awaited(
             names.append(name)
     if not is_paused:
         return names
-    # Sites with the same data as those that are here wouldn't end a hold.
-    absent = shares.absent(state, settings, run)
+    # A site whose data is already at a present site wouldn't end the pause.
+    absent = shares.absent_sites(state, settings, run)
     return [name for name in names if name not in state.sites or name in absent]
 
 
 def next_deadline_s(state: WorkloadState, run: RunSettings) -> float:
-    """When sites that wait for another are sent home."""
+    """When an idle run stops waiting for its missing sites; `NEVER` if that isn't in the future."""
     until_s = state.idle_since_s + run.max_held_s
     return until_s if until_s > state.view.now_s else NEVER
 
@@ -90,7 +101,10 @@ def next_deadline_s(state: WorkloadState, run: RunSettings) -> float:
 def judge(
     state: WorkloadState, settings: ProtocolSettings, run: RunSettings, stop: Stop, may_retry: bool
 ) -> Ending | None:
-    """How the run ends, now that all work is merged. None if it has to train on."""
+    """The run's outcome after its last merge. None if it has to make up for lost work.
+
+    `may_retry` says whether the run may go back to training.
+    """
     if ledger.is_enough(state, settings, run, is_final=True):
         return Ending("complete", stop.why if stop.cause in ("trained", "stopped") else ALL_TRAINED)
     match stop.cause:

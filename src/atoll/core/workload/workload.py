@@ -1,4 +1,13 @@
-"""`JobWorkload` answers the method's questions. `method/interface.py` documents each of them."""
+"""The entry point to the workload: everything that the syncer knows about the user's job.
+
+The syncer's core has two halves. The *method* runs rounds and merges, and knows nothing about
+datasets, learning rates or the run's length. It asks a `Workload` about those, and tells it what
+has happened. `JobWorkload` is that object. Nearly all of its methods only call the module that has
+the rule, so this file also serves as an index. `method/interface.py` documents each method.
+
+A *member* is a site that is currently in the run, and `said` is its latest report. A method that
+gets `out` may write log records and notify sites through it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +34,8 @@ from atoll.core.workload import (
     batch_check,
     joining,
     learning_rate,
-    loops,
+    loop_seats,
+    loop_steps,
     merges,
     orders,
     progress,
@@ -66,11 +76,11 @@ class JobWorkload:
         return orders.progress_for(self.state, self.settings, self.run, member)
 
     def warning_for(self, member: MemberView) -> str:
-        return loops.warning_for(self.state, self.run, member)
+        return loop_seats.warning_for(self.state, self.run, member)
 
     def refresh_orders(self, out: Recorder) -> None:
         if self.state.view.now_s >= self.state.scaled_s + learning_rate.EVERY_S:
-            loops.update(self.state, self.settings, self.run, out)
+            loop_seats.update(self.state, self.settings, self.run, out)
             learning_rate.update(self.state, self.settings, self.run, out)
 
     def hand_out_data(self, member: MemberView, out: Recorder) -> None:
@@ -86,9 +96,9 @@ class JobWorkload:
     # ------------------------------------------------------------ what does its work count?
 
     def weigh(self, fragment: FragmentView, terms: Sequence[MergeTerm]) -> Weighed | None:
-        if not shares.sharing(self.state, self.run):
+        if not shares.sites_with_shares(self.state, self.run):
             return None
-        return shares.counted(self.state, self.settings, self.run, fragment, terms)
+        return shares.weigh(self.state, self.settings, self.run, fragment, terms)
 
     def credit(self, term: MergeTerm, num_tokens: int) -> Credit:
         return merges.credit(self.state, self.run, term, num_tokens)
@@ -146,13 +156,13 @@ class JobWorkload:
         state, said, site = self.state, member.said, self.state.sites.get(member.name)
         if site is None:  # a guest
             return
-        loops.note_report(state, self.run, member)
+        loop_steps.note_report(state, self.run, member)
         if said.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
             site.timed_s += num_steps * said.step_s
         if "loss" in said.metrics:
             site.losses.add(said.metrics["loss"])
-            if shares.is_open(state, self.run):
+            if shares.may_be_non_iid(state, self.run):
                 site.signs.add_loss(said.metrics["loss"], state.lowest_loss)
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
@@ -183,9 +193,11 @@ class JobWorkload:
 
     def on_restart(self) -> None:
         state = self.state
+        # Unmerged work and step times come from reports, which the sites will send again.
         state.unmerged, state.idle_since_s = 0.0, NEVER
         for life in state.lives.values():
             life.unmerged, life.timed_s = 0.0, NEVER
+        # Return the leases of sites that are no longer members.
         incarnations = {member.incarnation for member in state.view.roster.members.values()}
         for incarnation in list(state.leases.by_life):
             if incarnation not in incarnations:

@@ -1,0 +1,98 @@
+"""Converts a site's steps into work for its seat, when they are merged and when its loop ends.
+
+A *seat* is a numbered place in the run (`seats.py`), and *work* is usually counted in samples. A
+plain loop (a script that runs to its own end) may train on a slice of each batch, and that slice
+can change between two merges. So the syncer keeps the loop's reports until their steps are merged.
+With batches of 32 samples:
+
+    at step   whole steps so far
+    20        10                   it has had half of each batch
+    40        25                   since then, three quarters
+
+A pseudo-gradient with steps 21 to 40 then earns (25 - 10) * 32 = 480 samples (`credit_for`).
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+
+from atoll.core.effects import Credit
+from atoll.core.ids import PseudoGradient
+from atoll.core.method.interface import MemberView
+from atoll.core.plans import Plan
+from atoll.core.settings import RunSettings
+from atoll.core.workload import slices
+from atoll.core.workload.loops import kind_of, planned_work
+from atoll.core.workload.seats import ENOUGH, LoopEnd, Seat
+from atoll.core.workload.state import Life, Reached, WorkloadState
+
+
+def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> None:
+    """Remember how far a loop had come at the reported step, for when that step is merged."""
+    if not state.length.ends_with_loops(run):
+        return
+    number, sliced = state.sites[member.name].seat, member.said.received.sliced
+    slices.follow(state, member, is_sliced=kind_of(state, run) == "sliced")
+    reached = Reached(member.step, member.step, number, 0)
+    if sliced is not None:
+        reached = Reached(member.step, sliced.whole_steps, sliced.seat, sliced.position)
+    life = state.life_of(member)
+    if not life.reached:  # assume that its earlier steps had the slice that it has now
+        whole_steps = reached.whole_steps - member.step * life.part.size
+        life.reached.append(Reached(0, whole_steps, reached.seat, 0))
+    life.reached.append(reached)
+    # Drop the entries for steps that no future pseudo-gradient can contain.
+    settled = min(member.said.origins, default=0)
+    while len(life.reached) > 2 and life.reached[1].step <= settled:
+        del life.reached[0]
+
+
+def restore_position(life: Life, step: int, credit: Credit) -> None:
+    """Restore how far a loop had come at a step from a logged merge, because reports aren't
+    logged.
+    """
+    if credit.position:
+        insort(life.reached, Reached(step, credit.whole_steps, credit.seat, credit.position))
+
+
+def credit_for(state: WorkloadState, member: MemberView, merged: PseudoGradient) -> Credit:
+    """How much of the run's length a pseudo-gradient's steps do, if that length isn't in tokens."""
+    size, number = state.length.worth_of(state.plan_of(member)), state.sites[member.name].seat
+    life = state.life_of(member)
+    if not life.reached:
+        return Credit(number, merged.steps * size * life.part.size)
+    first, last = (_reached_at(life, merged.at_step - back) for back in (merged.steps, 0))
+    whole_steps = min(merged.steps, max(0.0, last.whole_steps - first.whole_steps))
+    return Credit(last.seat, whole_steps * size, last.position, last.whole_steps)
+
+
+def _reached_at(life: Life, step: int) -> Reached:
+    """How far a loop had come at `step`, estimated from the nearest reports.
+
+    The step's own report may have been lost, or may arrive after the pseudo-gradient.
+    """
+    before = next((each for each in reversed(life.reached) if each.step <= step), None)
+    after = next((each for each in life.reached if each.step > step), None)
+    known = before or life.reached[0]
+    size = life.part.size
+    if before and after:
+        size = (after.whole_steps - before.whole_steps) / (after.step - before.step)
+    return known._replace(whole_steps=known.whole_steps + (step - known.step) * size)
+
+
+def end_of(state: WorkloadState, name: str, steps: int, is_confirmed: bool) -> LoopEnd:
+    """Describe the end of a site's loop, whose process has taken `steps` steps."""
+    seat, number = state.seats.of(name) or Seat(), state.sites[name].seat
+    plan = state.sites[name].plan or Plan()
+    own_steps = steps + 1  # an unedited loop's first update is left out, but its batch isn't
+    lengths = plan.job.total_steps, seat.plan.job.total_steps  # they may differ after resuming
+    is_as_planned = any(ENOUGH * each <= own_steps <= each / ENOUGH + 1 for each in lengths if each)
+    is_early = not is_as_planned
+    work = seat.began_at + own_steps * state.length.worth_of(plan)
+    if own_steps < seat.plan.job.total_steps:  # it may have resumed, and repeated some steps
+        work = min(work, planned_work(state, seat))
+    if seat.is_whole:  # a step may have more batches than Atoll knows
+        position = max(round(work), slices.position_of(state, number))
+    else:  # it may have skipped batches, or changed its seat
+        position = round(work) if is_early else planned_work(state, seat)
+    return LoopEnd(work, position, is_early, is_confirmed)

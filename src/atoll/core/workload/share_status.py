@@ -1,0 +1,155 @@
+"""Tells the user how each site's data counts in the run. `syncer/status.py` shows the results.
+
+With non-IID data, each dataset has a *share* of the run, and steps that run too far ahead of the
+slowest dataset don't *count* (`shares.py`). Users then want to know why, which site slows the run
+down, and whether the model learns every site's data. Nothing here changes the state.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TypedDict
+
+from atoll.core.plans import Plan
+from atoll.core.settings import ProtocolSettings, RunSettings
+from atoll.core.states import TRAINING
+from atoll.core.wording import enumerated
+from atoll.core.workload.iid import RECENT, mean_of
+from atoll.core.workload.shares import (
+    are_in_force,
+    data_key,
+    data_keys,
+    expected_sites,
+    shares_of,
+    sites_with_shares,
+    speeds_by_data,
+)
+from atoll.core.workload.state import WorkloadState
+
+BAD_FIT_TIMES, BAD_FIT_GAP = 2.0, 0.4
+"""The status warns if a site's loss exceeds the lowest loss by both this factor and this gap."""
+WORTH_TELLING = 1.5
+"""The status names the slowest dataset if shares make the run this many times as long."""
+
+
+def share_counted(state: WorkloadState) -> float:
+    """The fraction of the trusted sites' merged steps that has counted."""
+    steps = math.fsum(site.steps for site in state.sites.values())
+    return math.fsum(site.counted for site in state.sites.values()) / steps if steps else 1.0
+
+
+def describe_weighting(state: WorkloadState, run: RunSettings) -> str:
+    """A sentence that says whether work is weighted by shares or by tokens, and why."""
+    if are_in_force(state, run):
+        why = "as set in the run file"
+        if run.distribution == "auto":
+            why = f'{state.non_iid_why} ([run] data = "iid" overrules this)'
+        return f"the sites' data is non-IID, so each counts by its share, whatever its speed: {why}"
+    if sites_with_shares(state, run):
+        return (
+            "the config counts epochs over each site's own data, so each counts by its size, "
+            'whatever its speed ([run] data = "iid" overrules this)'
+        )
+    sites = expected_sites(state)
+    datasets = {data_key(name, site, run) for name, site in sites.items()}
+    if run.distribution == "iid":
+        why = "the run hands it out" if run.shared_items else "as set in the run file"
+    elif len(sites) > 1 and len(datasets) == 1:
+        why = "its fingerprints are the same"
+    else:
+        why = 'nothing shows otherwise ([run] data = "non-iid" overrules this)'
+    return f"the sites' data is IID, so work counts by tokens: {why}"
+
+
+def _step_times_s(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> dict[str, float]:
+    """How long each dataset needs for its share of one step of the run, by `data_key`.
+
+    Empty unless the run is training, and all speeds are known.
+    """
+    shares, speeds = shares_of(state, settings, run), speeds_by_data(state, run)
+    if speeds.keys() != shares.keys() or state.view.phase != TRAINING:
+        return {}
+    return {data: shares[data] / speeds[data] for data in shares}
+
+
+def left_s(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> float | None:
+    """The time that the slowest dataset still needs. None without shares or a length in steps."""
+    times_s = _step_times_s(state, settings, run)
+    if not times_s or run.unit != "steps":
+        return None
+    steps_left = max(0, state.length.total(run) - state.progress) / state.length.size_of(0)
+    return steps_left * max(times_s.values())
+
+
+def describe_slowest_data(
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings
+) -> str:
+    """A sentence that names the sites whose data slows the run down a lot; empty if none does."""
+    times_s = _step_times_s(state, settings, run)
+    if not times_s:
+        return ""
+    slowest = max(times_s, key=times_s.__getitem__)
+    if times_s[slowest] * math.fsum(speeds_by_data(state, run).values()) < WORTH_TELLING:
+        return ""
+    who = enumerated([name for name, data in data_keys(state, run).items() if data == slowest])
+    share = shares_of(state, settings, run)[slowest]
+    return f"the data of {who} sets the run's pace: its share of {share:.0%} takes longest to read"
+
+
+def bad_fit_warning(state: WorkloadState, run: RunSettings) -> str:
+    """A warning if the model fits one site's data much worse than another's; otherwise empty."""
+    sites = {
+        name: site
+        for name, site in expected_sites(state).items()
+        if len(site.losses.losses) == RECENT
+    }
+    if run.distribution == "iid" or len({data_key(name, sites[name], run) for name in sites}) < 2:
+        return ""
+    losses = {name: mean_of(site.losses.losses) for name, site in sites.items()}
+    best, worst = min(losses, key=losses.__getitem__), max(losses, key=losses.__getitem__)
+    low, high = losses[best], losses[worst]
+    if high < max(BAD_FIT_TIMES * low, low + BAD_FIT_GAP):
+        return ""
+    fix = "train for longer" if are_in_force(state, run) else 'set [run] data = "non-iid"'
+    return (
+        f"the data of {worst} may not be learned: its loss is {high:.2g}, but {low:.2g} at {best}. "
+        f"Check the model on that data, and if it is weak, {fix}"
+    )
+
+
+class Seen(TypedDict):
+    """How much of one site's work is in the model. The field names are keys of `watch --json`."""
+
+    data: str
+    """The site's `data_key`, which is equal at sites that have the same dataset."""
+    steps: float
+    """The site's merged steps, converted to steps with the config's batch size."""
+    counted: float
+    """The part of `steps` that counted, because its data wasn't too far ahead."""
+    passes: float
+    """The epochs over its dataset, by the counted steps; 0 if that is unknown."""
+    share: float
+    """The share of its dataset; 0 if work is weighted by tokens."""
+
+
+def seen(state: WorkloadState, settings: ProtocolSettings, run: RunSettings) -> dict[str, Seen]:
+    """Each trusted site's work in the model. Empty if the run file names a shared dataset."""
+    if run.shared_items:
+        return {}
+    shares = shares_of(state, settings, run)
+    found = {}
+    for name, site in sorted(state.sites.items()):
+        data, plan = data_key(name, site, run), site.plan or Plan()
+        size = state.length.size_of(site.step_size) / state.length.config_step_size
+        if site.counted and run.unit == "steps":  # its steps may have had slices of their batches
+            size = site.work / site.counted / state.length.config_step_size
+        found[name] = Seen(
+            data=data,
+            steps=site.steps * size,
+            counted=site.counted * size,
+            passes=site.counted * plan.job.epochs / max(1, plan.assignment.steps),
+            share=shares.get(data, 0.0),
+        )
+    return found
