@@ -192,13 +192,14 @@ class LaunchRequest:
         """Create the run's folder on this machine, or bring it up to date."""
         folder, address = self.folder, syncer.table.address
         addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
+        has_tls = not self.store and (has_remote_parts or bool(address))
         if not folder.invite.exists():
-            folder.admit(self.file.name, [] if self.store else addresses, False, self.store)
+            folder.admit(self.file.name, [] if self.store else addresses, has_tls, self.store)
         if folder.resolved.exists():
             folder.resume(run)
         else:
             folder.begin(run)
-        if not self.store and (has_remote_parts or address):
+        if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
         folder.places.parent.mkdir(exist_ok=True)
         delete_file(folder.was_fetched)
