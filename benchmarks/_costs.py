@@ -130,7 +130,7 @@ def measure(tapes: Tapes, began_s: float, storm_s: float) -> Measured:
         for entry, core in played(tape, lambda _: None) if tape.header.role == "syncer" else ():
             at_s, event = entry.now_s + tape.header.clock_s - began_s, entry.event
             match event:
-                case msg.Standing() if event.incarnation:
+                case msg.LearnerReport() if event.incarnation:
                     life = (event.learner, event.incarnation)
                     measured.reported(life, at_s, event.tokens)
                     if event.step:

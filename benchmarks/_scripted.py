@@ -23,7 +23,7 @@ from atoll.common.protocol.frames import encode as frame_of
 from atoll.common.protocol.invite import Invite
 from atoll.common.store.log.chain import tile_digest, tile_name
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.messages import FragmentNews, News, Standing
+from atoll.core.messages import FragmentNews, LearnerReport, News
 from atoll.core.states import INITIAL
 from atoll.learner.run_terms import FirstContact
 from atoll.tensors import Layout, TensorSpec
@@ -139,7 +139,7 @@ class Scripted:
     def say(self, *sending: PseudoGradient) -> None:
         """Send the learner's state."""
         self.said += 1
-        standing = Standing(
+        standing = LearnerReport(
             self.name,
             self.process,
             self.layout.fingerprint(),

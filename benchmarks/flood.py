@@ -55,7 +55,7 @@ from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.passes import Role
 from atoll.common.protocol.tls import CURVE
 from atoll.common.store.log.chain import folded_name
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.demo.trainer.data import load_batch, load_sources
 from atoll.demo.trainer.model import build_model
 from atoll.demo.trainer.settings import DataSettings, ModelSettings, OptimizerSettings
@@ -211,7 +211,7 @@ def one_run(options: argparse.Namespace, seed: int, is_attacked: bool) -> float:
         pings_s, began_s, cpu_s = list[float](), time.monotonic(), syncer.cpu_s()
         with control(syncer.invite) as connection:
             # Without a first message, the syncer would close the connection.
-            connection.send(encode(Standing("probe", "probe", "no layout", 1)))
+            connection.send(encode(LearnerReport("probe", "probe", "no layout", 1)))
             for each in attackers:
                 each.daemon = True
                 each.start()

@@ -50,7 +50,7 @@ from atoll.common.protocol.passes import Role, issue  # noqa: E402
 from atoll.common.store import StoreError  # noqa: E402
 from atoll.common.store.folder import FolderBlobs  # noqa: E402
 from atoll.core.ids import PseudoGradient, PseudoGradientId  # noqa: E402
-from atoll.core.messages import Standing  # noqa: E402
+from atoll.core.messages import LearnerReport  # noqa: E402
 from atoll.tensors import Layout  # noqa: E402
 from atoll.tensors.tiles import HEADER_BYTES  # noqa: E402
 from syncer.client import (  # noqa: E402
@@ -217,7 +217,7 @@ class Attack:
         with suppress(TimeoutError):
             client.socket.recv(timeout=0)  # the syncer disconnects learners that don't read
 
-    def _standing(self, now: Standing) -> Standing:
+    def _standing(self, now: LearnerReport) -> LearnerReport:
         """A valid standing in which some fields are random."""
         dice = self.dice
         odd: dict[str, Callable[[], Any]] = {
@@ -247,7 +247,7 @@ class Attack:
             now, **{name: odd[name]() for name in dice.sample(list(odd), dice.randrange(4))}
         )
 
-    def _described(self, now: Standing) -> PseudoGradient:
+    def _described(self, now: LearnerReport) -> PseudoGradient:
         dice = self.dice
         life = now.incarnation if dice.random() < 0.9 else self._number()
         first = self._number([0, 0, 100, *NUMBERS])
@@ -308,7 +308,7 @@ class Attack:
                 data,
                 dice.choice(["", "ticket"]),
             )
-            frame = encode(Standing("guest", "p", self.layout.fingerprint(), number + 1))
+            frame = encode(LearnerReport("guest", "p", self.layout.fingerprint(), number + 1))
             letter = Letter(
                 dice.choice([number, *NUMBERS]),
                 changed(frame, dice),

@@ -29,7 +29,7 @@ from atoll.core.method.unmerged import settled_step
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
 
 from atoll.core.effects import Effect, Merge
-from atoll.core.events import Listed, StopAsked
+from atoll.core.events import SitesListed, StopAsked
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import TRAINING
 from atoll.core.method.weights import term_of
@@ -478,7 +478,7 @@ def expect_end(world: World) -> None:
             raise Violation(f"the run doesn't end: {world.syncer.core.status()}")
         world.run_for(5.0)
         if world.syncer.core.state.phase == SUSPENDED:  # the faults have cost it its last work
-            world.syncer.tell(Listed((*world.learners,)))
+            world.syncer.tell(SitesListed((*world.learners,)))
         for node in world.learners.values():
             node.revive()
 

@@ -170,7 +170,7 @@ class JobWorld(World):
         for action in core.unreported_finishes(due):
             self._carry_out(action)
         if due or core.is_suspended:
-            self.syncer.tell(ev.Listed(tuple(self.listed), has_own_data))
+            self.syncer.tell(ev.SitesListed(tuple(self.listed), has_own_data))
         for name in sorted({*self.names} - {*self.listed}):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.core.job import Data, Job, RunRules, assign
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.placeholders import Placeholders, divided, for_loop, for_trainer
 from atoll.core.plans import Plan
 from atoll.core.scaling import FINE_TUNE
@@ -79,7 +79,7 @@ def test_rate_of_a_loop_follows_its_marks(marks: Placeholders, factor: float) ->
     run, job = Run(4, allow_duplicate_work=True), Job(steps=100, ends_itself=True)
     plan = Plan(job, assign(job, RunRules(4, placeholders=marks)))
     for name in "abcd":
-        run.tell(Standing(name, "p", "l", 1, plan=plan, training=FINE_TUNE))
+        run.tell(LearnerReport(name, "p", "l", 1, plan=plan, training=FINE_TUNE))
     assert run.news["d"].run.scaling.rate_factor == factor
     if marks in (Placeholders(4, 1), Placeholders(is_shortened=True)):
         assert run.steps == (400 if marks.is_shortened else 100), "as in the user's command"

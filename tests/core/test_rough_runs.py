@@ -202,6 +202,6 @@ def test_dropped_pseudo_gradient_is_not_merged_if_uploaded_again() -> None:
     syncer = HandSyncer("a", "b", K=2)
     syncer.steps(4)
     pseudo_gradient = syncer.cut("a")
-    syncer(ev.Arrived(pseudo_gradient, "non_finite"))
-    assert codes(syncer(ev.Arrived(pseudo_gradient)), fx.Discard) == ["dropped"]
+    syncer(ev.UploadArrived(pseudo_gradient, "non_finite"))
+    assert codes(syncer(ev.UploadArrived(pseudo_gradient)), fx.Discard) == ["dropped"]
     assert not syncer.fragment().has(pseudo_gradient.id)

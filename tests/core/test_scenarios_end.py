@@ -295,7 +295,7 @@ def test_run_whose_last_work_never_arrives_is_suspended_until_it_does() -> None:
         syncer.wait(1000)
     assert state.outcome == "suspended" and "Check their links" in state.why
     syncer.leave("a")
-    syncer(ev.Listed(("a",)))
+    syncer(ev.SitesListed(("a",)))
     syncer.join("a")
     syncer.say("a", backlog=1)  # it downloads the model
     syncer.say("a", backlog=0)

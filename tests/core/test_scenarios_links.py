@@ -204,7 +204,7 @@ def test_brief_outage_of_the_thin_site_costs_none_of_its_work() -> None:
     run = start(8e9, [NEAR, link(100)], 820).go(500.0)
     run["b"].cut_link()
     run.go(90.0)["b"].restore_link()
-    assert run.go(30.0).syncer.state.roster.members["b"].said.backlog == 0
+    assert run.go(30.0).syncer.state.roster.members["b"].report.backlog == 0
     assert min(finish(run).values()) > 0.9 and "too_old" not in run.fates("b")
 
 

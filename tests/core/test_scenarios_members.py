@@ -196,7 +196,7 @@ def test_new_life_voids_the_work_of_the_earlier_one() -> None:
     late = syncer.cut("b")
     syncer.join("b")
     assert old.id in [discard.id for discard in of(syncer.out, fx.Discard)]
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     assert codes(syncer.out, fx.Discard) == ["life_over"]
     syncer.arrive("a")
     syncer.close()
@@ -286,7 +286,7 @@ def test_pseudo_gradient_for_an_open_round_can_be_the_last_one() -> None:
     pseudo_gradient = syncer.cut("a")
     syncer(ev.StopAsked("enough"))
     syncer.say("a", steps_ahead=0)
-    syncer(ev.Arrived(pseudo_gradient))
+    syncer(ev.UploadArrived(pseudo_gradient))
     assert phases_in(syncer.merge()) == {"a": ENDED}
     assert syncer.fragment().version == 1
 
@@ -425,7 +425,7 @@ def test_restarted_syncer_does_not_merge_a_pseudo_gradient_again() -> None:
     for name in ("a", "b"):
         syncer.back(name)
     (part, _) = order.terms
-    syncer(ev.Arrived(part.pseudo_gradient))
+    syncer(ev.UploadArrived(part.pseudo_gradient))
     assert codes(syncer.out, fx.Discard) == ["counted"]
 
 
@@ -439,7 +439,7 @@ def test_restarted_syncer_asks_again_for_unmerged_pseudo_gradients() -> None:
     syncer.back("b")
     syncer.beat("b", sent=(pseudo_gradient,))
     assert fates_in(syncer.out) == [(pseudo_gradient.id.number, WANTED)]
-    syncer(ev.Arrived(pseudo_gradient))
+    syncer(ev.UploadArrived(pseudo_gradient))
     assert syncer.fragment().fallback == {"b": pseudo_gradient}
 
 
@@ -472,7 +472,7 @@ def test_restored_cores_continue_exactly_as_before() -> None:
     learner.steps(4)
     learner.cut()
     copied = LearnerCore.restore(learner.settings, "layout-1", learner.core.snapshot())
-    event = ev.Boundary(9, 900, 1.0)
+    event = ev.StepBoundary(9, 900, 1.0)
     assert copied.handle(9.0, event) == learner.core.handle(9.0, event)
     assert copied.state == learner.core.state
 
@@ -512,14 +512,14 @@ def test_syncer_refuses_foreign_and_repeated_pseudo_gradients() -> None:
     syncer = HandSyncer("a", "b")
     syncer.steps(4)
     pseudo_gradient = syncer.arrive("a")
-    assert refused(syncer.core, ev.Arrived(pseudo_gradient)) == "duplicate"
+    assert refused(syncer.core, ev.UploadArrived(pseudo_gradient)) == "duplicate"
     foreign = [
         PseudoGradient(PseudoGradientId("z", 1, 1), 0, 0, 0, 100, 1, 1, 1),
         PseudoGradient(PseudoGradientId("a", 1, 1), 5, 0, 0, 100, 1, 1, 1),
         PseudoGradient(PseudoGradientId("a", 1, 1), -1, 0, 0, 100, 1, 1, 1),
     ]
     for each in foreign:
-        assert refused(syncer.core, ev.Arrived(each)) == "foreign"
+        assert refused(syncer.core, ev.UploadArrived(each)) == "foreign"
 
 
 @pytest.mark.parametrize(

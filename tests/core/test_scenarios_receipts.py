@@ -396,7 +396,7 @@ def test_orders_stay_until_a_boundary_carries_them_out() -> None:
     learner, pseudo_gradient = after_a_cut()
     learner.publish(0, 1, pseudo_gradient)
     learner.at_step += 1
-    learner(ev.Boundary(learner.at_step, learner.at_step * 100, 1.0))
+    learner(ev.StepBoundary(learner.at_step, learner.at_step * 100, 1.0))
     assert learner.fates() == {"in_flight": 500, "open": 300}
     learner.boundary()
     assert learner.fates() == {"merged": 500, "open": 400}
@@ -404,8 +404,8 @@ def test_orders_stay_until_a_boundary_carries_them_out() -> None:
 
 def test_boundary_with_fewer_steps_is_refused() -> None:
     learner, _ = after_a_cut()
-    assert refused(learner.core, ev.Boundary(3, 900, 1.0)) == "malformed"
-    assert refused(learner.core, ev.Boundary(9, 300, 1.0)) == "malformed"
+    assert refused(learner.core, ev.StepBoundary(3, 900, 1.0)) == "malformed"
+    assert refused(learner.core, ev.StepBoundary(9, 300, 1.0)) == "malformed"
 
 
 # ---------------------------------------------------------------- transfers

@@ -434,7 +434,7 @@ def test_late_pseudo_gradient_waits_for_the_next_round() -> None:
     syncer.arrive("a")
     syncer.close()
     syncer.merge()
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     assert syncer.out == [], "it opens no round, and nothing is reported"
     assert syncer.fragment().at_rest
     syncer.steps(4, "a")
@@ -450,7 +450,7 @@ def test_late_pseudo_gradient_only_counts_for_the_quorum_at_the_deadline() -> No
     late = syncer.cut("b")
     syncer.arrive("a")
     syncer.close()
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     syncer.steps(4)
     syncer.arrive("a")
     assert not of(syncer.out, fx.Merge)
@@ -465,7 +465,7 @@ def test_newer_pseudo_gradient_replaces_a_late_one() -> None:
     syncer.arrive("a")
     syncer.close()
     syncer.merge()
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     syncer.steps(4)
     newer = syncer.arrive("b")
     syncer.arrive("a")
@@ -488,7 +488,7 @@ def test_older_pseudo_gradient_that_arrives_later_is_dropped() -> None:
     syncer.merge()
     syncer.steps(1)
     newer = syncer.arrive("b")
-    syncer(ev.Arrived(older))
+    syncer(ev.UploadArrived(older))
     assert syncer.fragment().fallback == {"b": newer}
     assert fates_in(syncer.out) == [(older.id.number, "replaced")]
 
@@ -499,7 +499,7 @@ def test_older_pseudo_gradient_is_discarded_after_its_round_was_abandoned() -> N
     older = syncer.cut("a")
     syncer.steps(1)
     newer = syncer.arrive("a")
-    syncer(ev.Arrived(older))
+    syncer(ev.UploadArrived(older))
     effects = syncer.close()
     assert syncer.fragment().fallback == {"a": newer}
     assert [d.id for d in of(effects, fx.Discard)] == [older.id]
@@ -658,7 +658,7 @@ def test_all_fragments_are_merged_equally_often_over_a_slow_link(bulk_s: float) 
 def deliver(syncer: HandSyncer, name: str = "b", defect: str = "", **changes: Any) -> list[str]:
     """A pseudo-gradient arrives. Returns the reason code if it is dropped."""
     pseudo_gradient = replace(syncer.cut(name), **changes)
-    syncer(ev.Arrived(pseudo_gradient, defect))
+    syncer(ev.UploadArrived(pseudo_gradient, defect))
     return [code for number, code in fates_in(syncer.out) if number == pseudo_gradient.id.number]
 
 
@@ -700,7 +700,7 @@ def test_late_pseudo_gradient_is_not_scaled_down() -> None:
     syncer.arrive("a")
     syncer.close()
     syncer.merge()
-    syncer(ev.Arrived(held))
+    syncer(ev.UploadArrived(held))
     syncer.steps(4)
     syncer.beat("b", busy="saving")
     syncer.arrive("a")
@@ -826,7 +826,7 @@ def test_upload_time_is_measured_over_many_rounds() -> None:
         syncer.close()
         syncer.merge()
         syncer.steps(4)
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     syncer.arrive("a")
     syncer.close()
     syncer.merge()
@@ -878,7 +878,7 @@ def test_late_pseudo_gradient_of_an_absent_learner_does_not_raise_participation_
     syncer.lose("b")
     syncer.arrive("a")
     syncer.merge()
-    syncer(ev.Arrived(late))
+    syncer(ev.UploadArrived(late))
     syncer.lose("b")  # announcing its pseudo-gradient brought it back
     syncer.steps(syncer.settings.H, "a")
     syncer.arrive("a")

@@ -27,7 +27,7 @@ from atoll.common.protocol.frames import decode, encode
 from atoll.common.protocol.invite import Invite, invite_to
 from atoll.common.protocol.passes import new_secret, presented
 from atoll.common.store.log.chain import place_of, tile_digest
-from atoll.core.messages import FragmentNews, News, RunProgress, Standing
+from atoll.core.messages import FragmentNews, LearnerReport, News, RunProgress
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import INITIAL, TRAINING
@@ -59,7 +59,7 @@ class Control:
         self.news: News | None = None
         """The last news. None until the learner has said who it is."""
 
-    def begin(self, first: Standing) -> None:
+    def begin(self, first: LearnerReport) -> None:
         who = (first.learner, first.process, first.incarnation)
         self.news = News(1, first.heard, *who, INITIAL, run=RunProgress(budget=10**12))
 
@@ -112,8 +112,8 @@ class ScriptedSyncer:
     tiles: dict[str, dict[int, bytes]] = field(default_factory=dict)
     commits: dict[str, dict[str, Any]] = field(default_factory=dict)
     asked: list[tuple[str, str]] = field(default_factory=list)
-    heard: list[Standing] = field(default_factory=list)
-    hellos: list[Standing] = field(default_factory=list)
+    heard: list[LearnerReport] = field(default_factory=list)
+    hellos: list[LearnerReport] = field(default_factory=list)
     """The standings that begin a connection, or ask for a life."""
     on_hello: Callable[[ScriptedSyncer], None] = lambda _syncer: None
     on_commit: Callable[[ScriptedSyncer, str], None] = lambda _syncer, _place: None
@@ -180,12 +180,12 @@ class ScriptedSyncer:
         """End the run."""
         self.say(phase=ENDED, why="the budget is trained")
 
-    def hear(self, standing: Standing) -> None:
+    def hear(self, standing: LearnerReport) -> None:
         """For subclasses: a standing has arrived."""
 
-    def reports(self) -> list[Standing]:
+    def reports(self) -> list[LearnerReport]:
         """The first standing after each step that was reported."""
-        first: dict[tuple[int, int], Standing] = {}
+        first: dict[tuple[int, int], LearnerReport] = {}
         for standing in self.heard[:]:
             if standing.step:
                 first.setdefault((standing.incarnation, standing.step), standing)
@@ -226,7 +226,7 @@ class ScriptedSyncer:
         try:
             for text in control.frames():
                 self.open.wait()
-                standing = decode(text, Standing)
+                standing = decode(text, LearnerReport)
                 is_hello = control.news is None or not standing.incarnation
                 if control.news is None:
                     control.begin(standing)

@@ -30,7 +30,7 @@ from atoll.common.protocol.invite import Invite, invite_to
 from atoll.common.protocol.passes import Pass, Role, Secret, issue
 from atoll.common.store.log.chain import Chain, tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.messages import Fate, FragmentNews, News, Standing
+from atoll.core.messages import Fate, FragmentNews, LearnerReport, News
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import TRAINING
@@ -261,7 +261,7 @@ class Client:
 
     def __post_init__(self) -> None:
         fingerprint = self.layout.fingerprint()
-        self.standing = Standing(self.name, self.process, fingerprint, 0)
+        self.standing = LearnerReport(self.name, self.process, fingerprint, 0)
         self.http = Http(self.port, "localhost" if self.tls else "127.0.0.1", tls=self.tls)
         if (num_lanes := self.layout.num_lanes) > 1:
             self.http.lane_of = lambda p, tile: self.layout.tiles[p][tile].owner(num_lanes)

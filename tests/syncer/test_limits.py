@@ -23,7 +23,7 @@ from atoll.common.protocol.constants import (
 )
 from atoll.common.protocol.passes import Role, issue
 from atoll.core.ids import PseudoGradientId
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.reasons import ENDED, Reason
 from atoll.core.syncer.core import SyncerCore
 from atoll.syncer import Refusal, allowance, notes
@@ -278,7 +278,7 @@ def test_learner_counts_towards_its_invite_before_its_join_is_on_disk() -> None:
     layout, settings = layout_of(), settings_of()
     core = SyncerCore(settings.protocol, replace(settings.run, layout=layout.fingerprint()), 1)
     run = OpenRun(core, GlobalParameters(layout, settings), time.monotonic)
-    run.core.handle(0.0, Standing("gpu-1", "p", layout.fingerprint(), 1))
+    run.core.handle(0.0, LearnerReport("gpu-1", "p", layout.fingerprint(), 1))
     assert run.names_in_use() == ["gpu-1"]
 
 

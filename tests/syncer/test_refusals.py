@@ -22,7 +22,7 @@ from atoll.common.protocol.model_files import BASE, ModelFiles, model_files_in
 from atoll.common.protocol.passes import Role
 from atoll.common.store.log.chain import tile_digest
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.messages import News, Standing
+from atoll.core.messages import LearnerReport, News
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.tensors import Layout, TensorSpec
 from syncer.client import (
@@ -463,7 +463,7 @@ def closed_by(port: int, *frames: str | bytes) -> tuple[int, str]:
 
 
 def standing_of(name: str) -> str:
-    return frame_of(Standing(name, "x", layout_of().fingerprint(), 1))
+    return frame_of(LearnerReport(name, "x", layout_of().fingerprint(), 1))
 
 
 @pytest.mark.parametrize(

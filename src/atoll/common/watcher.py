@@ -49,7 +49,7 @@ from atoll.common.store.log import OtherRun
 from atoll.common.store.log.identity import check_run
 from atoll.common.store.log.reader import is_being_written
 from atoll.common.store.places import store_at
-from atoll.core.events import Listed
+from atoll.core.events import SitesListed
 
 STATUS_S = 2.0
 """The default time limit for a request."""
@@ -240,7 +240,7 @@ def tell_done(invite: Invite, site: str, steps: int) -> bool:
         return True
 
 
-def tell_sites(invite: Invite, listed: Listed) -> None:
+def tell_sites(invite: Invite, listed: SitesListed) -> None:
     """Tell the syncer which sites are being started. This also resumes a suspended run."""
     _order(invite, SITES, "start the sites", msgspec.json.encode(listed))
 

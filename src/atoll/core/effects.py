@@ -153,7 +153,7 @@ class Close:
 class Say:
     """Tell the syncer how this learner is doing. If a report is lost, the next one replaces it."""
 
-    message: msg.Standing
+    message: msg.LearnerReport
     reason: Reason
 
 

@@ -179,9 +179,9 @@ def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
         while coming and coming[-1].at_s <= at_s:
             fault = coming.pop()
             unhealed.append((fault, lives.get(fault.who, 0)))
-        if isinstance(event, msg.Standing):
+        if isinstance(event, msg.LearnerReport):
             lives[event.learner] = event.incarnation
-        elif isinstance(event, ev.Arrived):
+        elif isinstance(event, ev.UploadArrived):
             arrived[event.pseudo_gradient.id, event.pseudo_gradient.fragment] = at_s
         elif isinstance(event, ev.Merged) and (event.fragment, event.version) in orders:
             terms = orders.pop((event.fragment, event.version)).terms

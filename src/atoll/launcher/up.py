@@ -38,7 +38,7 @@ from atoll.common.watcher import (
     tell_given_up,
     tell_sites,
 )
-from atoll.core.events import Listed
+from atoll.core.events import SitesListed
 from atoll.core.reasons import ENDED
 from atoll.deleting import delete_file, delete_if_empty
 from atoll.launcher.config.run_folder import RUNS, invite_at
@@ -200,7 +200,7 @@ class Launch:
         commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
         has_own_data = len({data_source(words[1:]) for words in commands}) > 1
         if starts_sites or core.is_suspended or [*core.sites] != core.status.get("listed"):
-            tell_sites(watcher.invite, Listed((*core.sites,), has_own_data, core.continues))
+            tell_sites(watcher.invite, SitesListed((*core.sites,), has_own_data, core.continues))
             core.note_status(watcher.poll().status)
         until_s = time.monotonic() + ANSWER_S
         reopens = core.continues and core.status.get("outcome") == "incomplete"

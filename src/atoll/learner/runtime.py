@@ -549,7 +549,7 @@ class LearnerRuntime:
         return run.budget if run.in_steps else 0
 
     @property
-    def heard(self) -> RunProgress:
+    def run_progress(self) -> RunProgress:
         """The latest state of the run, as heard from the syncer. Between two steps, it is the same
         in all of the site's processes.
         """

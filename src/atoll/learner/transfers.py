@@ -182,7 +182,7 @@ class Transfers:
         """Start reading the model's initial weights, so that the core can compare them with version
         0.
         """
-        self.transport.down.submit(lambda _: self._tell(ev.OwnRead(self._read_own())))
+        self.transport.down.submit(lambda _: self._tell(ev.OwnWeightsRead(self._read_own())))
 
     def _read_own(self) -> str:
         """Pass each fragment to the driver. Returns their digest, or "" if they are unusable."""

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from atoll.core.effects import Effect, Merge
-from atoll.core.events import Arrived, StopAsked
+from atoll.core.events import StopAsked, UploadArrived
 from atoll.core.job import Data, Job
 from atoll.core.learner.state import OVER
 from atoll.core.method.sync_interval import SyncInterval
@@ -131,7 +131,7 @@ class PlayedJob:
 
     def _note_round(self, party: str, now_s: float, event: object, effects: list[Effect]) -> None:
         """Update `interval` and `tau` whenever a pseudo-gradient arrives at the syncer."""
-        if not isinstance(event, Arrived):
+        if not isinstance(event, UploadArrived):
             return
         state = self.world.syncer.core.state
         round, link = state.fragments[event.pseudo_gradient.fragment].round, state.interval.link

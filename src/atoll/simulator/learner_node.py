@@ -342,7 +342,7 @@ class LearnerNode:
         counts = (self.step, self._agreed_tokens, self.step_s)
         metrics = self.world.payload.metrics(self.name)
         data = (*self._leases_held(), self.world.payload.received(self.name))
-        self.tell(ev.Boundary(*counts, cuts, installs, metrics, steps_ahead, *data))
+        self.tell(ev.StepBoundary(*counts, cuts, installs, metrics, steps_ahead, *data))
 
     def _leases_held(self) -> tuple[int, int]:
         """The number of the lease that the loop is reading, and how many more leases it wants."""
@@ -497,7 +497,7 @@ class LearnerNode:
             self.own_bases = set(fragments)
         for fragment in fragments:
             self.tell(ev.OwnFragmentRead(fragment))
-        self.tell(ev.OwnRead(digest_of_weights(map(self._own_digest, fragments))))
+        self.tell(ev.OwnWeightsRead(digest_of_weights(map(self._own_digest, fragments))))
 
     def _upload_initial(self, fragments: tuple[int, ...]) -> None:
         """Upload version 0 fragment by fragment. If this process dies, another sends the rest."""

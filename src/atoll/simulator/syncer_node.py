@@ -78,7 +78,7 @@ class SyncerNode:
         """Receive an uploaded pseudo-gradient. `defect` says what is wrong with it, if anything."""
         if self.alive:
             self.bodies.setdefault(_key(pseudo_gradient), body)
-            self.tell(ev.Arrived(pseudo_gradient, defect))
+            self.tell(ev.UploadArrived(pseudo_gradient, defect))
 
     def initial(self, fragment: int, digest: str) -> None:
         """Receive version 0 of a fragment, and store it unless another site was first."""

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from atoll.common.protocol.passes import Pass
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.syncer import Refusal
 
 REFUSED = 1008
@@ -47,15 +47,15 @@ class Link(ABC):
 class LinkBook(dict[tuple[str, str], Link]):
     """The control connections, keyed by learner and process."""
 
-    def greet(self, link: Link, standing: Standing, members: Callable[[], list[str]]) -> None:
+    def greet(self, link: Link, report: LearnerReport, members: Callable[[], list[str]]) -> None:
         """Register a link when its first message arrives. `members` lists the learner names in use.
 
         Raises Refusal if the invite has reached its limit on learners, or if a later message on the
         link claims to be from another learner or process.
         """
-        who = (standing.learner, standing.process)
+        who = (report.learner, report.process)
         if not link.learner:
-            self._check_capacity(link.pass_, standing.learner, members())
+            self._check_capacity(link.pass_, report.learner, members())
             link.learner, link.process = who
             if who in self:
                 self[who].close(GOING_AWAY, "the same process opened a newer connection")

@@ -15,7 +15,7 @@ from atoll.common.links.endpoint import endpoint_of
 from atoll.common.protocol.frames import encode
 from atoll.common.protocol.passes import Role
 from atoll.core import events as ev
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from syncer.client import DEADLINE_S, SECRET, Client, operators_invite, serving, settings_of
 
 
@@ -50,7 +50,7 @@ def test_only_trusted_reports_are_compressed(
             assert told.get(timeout=DEADLINE_S) == ev.LinkUp()
             sent.get()  # the handshake
             for number in (1, 2):
-                frame = encode(Standing("a", "p1", client.layout.fingerprint(), number))
+                frame = encode(LearnerReport("a", "p1", client.layout.fingerprint(), number))
                 link.send(frame)
                 num_bytes = sent.get(timeout=DEADLINE_S)
             assert "incarnation" in str(told.get(timeout=DEADLINE_S)), "the syncer understood"

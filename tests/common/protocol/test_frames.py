@@ -16,13 +16,13 @@ from atoll.common.protocol.frames import decode, encode
 from atoll.core import messages as msg
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.job import BatchSlice
-from atoll.core.messages import News, Standing
+from atoll.core.messages import LearnerReport, News
 from atoll.core.scaling import Scaling
 from common.protocol.samples import of_class
 
 PSEUDO_GRADIENT = PseudoGradient(PseudoGradientId("lab", 3, 17), 2, 1, 100, 900, 8, 4, 40)
-ASKS = Standing("lab", "host:12", "abc", 1)
-STANDS = Standing(
+ASKS = LearnerReport("lab", "host:12", "abc", 1)
+STANDS = LearnerReport(
     "lab",
     "host:12",
     "abc",
@@ -55,10 +55,13 @@ TOLD = News(
 )
 REFUSED = News(2, 41, "lab", "host:12", 0, "training", "another layout", refused="layout")
 EXAMPLES = [ASKS, STANDS, TOLD, REFUSED]
-DEFAULTS = {Standing: Standing("a", "b", "c", 1), News: News(1, 1, "a", "b", 1, "training")}
+DEFAULTS = {
+    LearnerReport: LearnerReport("a", "b", "c", 1),
+    News: News(1, 1, "a", "b", 1, "training"),
+}
 
 
-def refused(frame: str | bytes, kind: Any = Standing, limit: int = LEARNER_FRAME_BYTES) -> str:
+def refused(frame: str | bytes, kind: Any = LearnerReport, limit: int = LEARNER_FRAME_BYTES) -> str:
     with pytest.raises(WireError) as caught:
         decode(frame, kind, limit)
     assert caught.value.sentence
@@ -77,7 +80,7 @@ def test_message_decodes_to_the_same(message: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Standing, News])
+@pytest.mark.parametrize("kind", [LearnerReport, News])
 def test_random_message_decodes_to_the_same_or_is_refused(kind: Any) -> None:
     @settings(max_examples=150)
     @given(of_class(kind))
@@ -92,7 +95,7 @@ def test_random_message_decodes_to_the_same_or_is_refused(kind: Any) -> None:
 
 
 def test_messages_of_the_other_side_are_refused() -> None:
-    assert refused(encode(TOLD), Standing) == "malformed"
+    assert refused(encode(TOLD), LearnerReport) == "malformed"
     assert refused(encode(STANDS), News) == "malformed"
 
 
@@ -115,7 +118,7 @@ def test_invalid_json_is_malformed(frame: str | bytes) -> None:
 
 
 def test_json_without_an_object_is_refused() -> None:
-    for frame in ("null", "[]", "5", '"Standing"'):
+    for frame in ("null", "[]", "5", '"LearnerReport"'):
         assert refused(frame) == "malformed"
 
 
@@ -191,7 +194,7 @@ def test_fields_of_named_tuples_have_limits_too(wrong: dict[str, Any]) -> None:
 def test_sizes_are_limited() -> None:
     frame = encode(ASKS)
     assert refused(frame, limit=len(frame) - 1) == "too_large"
-    assert decode(frame, Standing, limit_bytes=len(frame))
+    assert decode(frame, LearnerReport, limit_bytes=len(frame))
     wide = encode(replace(ASKS, leaving="€" * 100))
     assert refused(wide, limit=len(wide)) == "too_large"
     many = encode(replace(ASKS, troubles=("x",) * 70_000))
@@ -214,14 +217,14 @@ def test_infinite_times_are_not_sent() -> None:
 
 def test_errors_show_no_control_characters() -> None:
     with pytest.raises(WireError) as caught:
-        decode('{"\\u001b[2J":1}', Standing)
+        decode('{"\\u001b[2J":1}', LearnerReport)
     assert caught.value.sentence.isprintable()
 
 
 @given(st.binary(max_size=200) | st.text(max_size=200))
 def test_random_bytes_raise_only_wire_errors(frame: str | bytes) -> None:
     with pytest.raises(WireError):
-        decode(frame, Standing)
+        decode(frame, LearnerReport)
 
 
 @pytest.mark.slow

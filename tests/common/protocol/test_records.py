@@ -13,7 +13,7 @@ from atoll.common.protocol.records import RECORDS, RecordError, pack, unpack
 from atoll.core.effects import Merge, MergeTerm
 from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.learner.core import LearnerCore
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.method.quorum import Round
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -65,15 +65,17 @@ def test_core_restored_from_a_record_has_the_same_state() -> None:
 
 def test_a_field_with_a_default_may_be_missing() -> None:
     stands = {"learner": "lab", "process": "p", "layout": "l", "number": 7, "sent": []}
-    assert unpack("Standing", msgspec.msgpack.encode(stands)) == Standing("lab", "p", "l", 7)
+    assert unpack("LearnerReport", msgspec.msgpack.encode(stands)) == LearnerReport(
+        "lab", "p", "l", 7
+    )
 
 
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
         ("Nothing", {}),
-        ("Standing", {}),
-        ("Standing", {"learner": "lab", "process": "p", "layout": "l", "number": "7"}),
+        ("LearnerReport", {}),
+        ("LearnerReport", {"learner": "lab", "process": "p", "layout": "l", "number": "7"}),
         ("Say", {"message": {}, "reason": {"code": "x"}}),
     ],
 )

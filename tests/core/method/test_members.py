@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.ids import PseudoGradient, PseudoGradientId
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings, SettingsError
 from atoll.core.states import FINISHING, INITIAL, LEFT, TRAINING
@@ -855,14 +855,14 @@ def random_event(dice: random.Random, core: SyncerCore) -> Any:
     tokens = dice.randint(0, 3000)
     process = present.process if present and dice.random() < 0.7 else f"p{dice.randint(1, 5)}"
     record = dice.randint(1, core.state.record_number + 1)
-    number = (present.said.number if present else 0) + dice.choice([-1, 1, 1, 1])
+    number = (present.report.number if present else 0) + dice.choice([-1, 1, 1, 1])
     heard = (core.state.epoch, dice.randint(0, core.state.number))
-    stands = Standing(name, process, LAYOUT, number, life, *heard)
+    stands = LearnerReport(name, process, LAYOUT, number, life, *heard)
     steps = replace(stands, step=tokens // 10, tokens=tokens, step_s=1.0)
     choices: list[tuple[int, object]] = [
         (6, ev.Tick()),
         (6, ev.Persisted(record)),
-        (4, stands if dice.random() < 0.5 else Standing(name, process, LAYOUT, number)),
+        (4, stands if dice.random() < 0.5 else LearnerReport(name, process, LAYOUT, number)),
         (1, ev.Disconnected(name, process, "cut")),
         (1, replace(stands, leaving="done")),
         (8, steps),

@@ -92,7 +92,7 @@ def test_missing_site_is_reported_like_an_away_one_with_the_fix() -> None:
 def test_trouble_reported_by_a_learner_appears_once(code: str) -> None:
     state = state_of(LIVE, LIVE, merged=fragments(("a",), ("a",)))
     member = state.roster.members["b"]
-    member.said = replace(member.said, troubles=(code,))
+    member.report = replace(member.report, troubles=(code,))
     found = causes(state, behind="b")
     words = MESSAGES[code].format(who="b")
     assert words in found["degraded"]

@@ -8,7 +8,7 @@ from typing import Any
 
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.received import Received
 from core.workload.test_length import REEFS, Run
 
@@ -18,7 +18,9 @@ NUMBERS = count(2)
 def report(run: Run, name: str, checksum: str = "", sample: int = 0, **more: Any) -> None:
     member = run.core.state.roster.members[name]
     received = Received(8 * (sample + 16), 8, sample, checksum)
-    said = Standing(name, member.process, "l", next(NUMBERS), member.incarnation, received=received)
+    said = LearnerReport(
+        name, member.process, "l", next(NUMBERS), member.incarnation, received=received
+    )
     run.tell(replace(said, **{"step": 1, "tokens": 8} | more))
 
 
@@ -41,7 +43,7 @@ def test_same_batches_at_the_start_stop_all_sites_for_good() -> None:
     assert stopped(run) == ["a", "b", "c"] and not run.core.state.roster.members
     assert run.news["c"].final and "a and b train on the same batches" in run.news["c"].why
     run.news.clear()
-    run.tell(Standing("c", process, "l", 9))
+    run.tell(LearnerReport("c", process, "l", 9))
     assert stopped(run) == ["c"], "it hadn't heard, and has asked for a new life"
     assert not run.join("c", REEFS).refused, "the user has fixed its command"
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.job import Data, Job
-from atoll.core.messages import News, Standing
+from atoll.core.messages import LearnerReport, News
 from atoll.core.plans import Plan
 from atoll.core.reasons import ENDED
 from atoll.core.settings import ProtocolSettings, RunSettings
@@ -57,7 +57,7 @@ class Run:
     def join(self, name: str, job: Job | None) -> News:
         self.crash(name)
         plan = Plan.of(job, self.core.settings.M) if job else None
-        self.tell(Standing(name, f"p{len(self.records)}", "l", 1, plan=plan))
+        self.tell(LearnerReport(name, f"p{len(self.records)}", "l", 1, plan=plan))
         return self.news.get(name)
 
     def crash(self, name: str) -> None:
@@ -66,7 +66,7 @@ class Run:
 
     def train(self, name: str) -> Run:
         member = self.core.state.roster.members[name]
-        self.tell(Standing(name, member.process, "l", 2, member.incarnation, step=1, tokens=8))
+        self.tell(LearnerReport(name, member.process, "l", 2, member.incarnation, step=1, tokens=8))
         return self
 
     @property

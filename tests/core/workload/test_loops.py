@@ -256,7 +256,7 @@ def test_run_without_a_site_that_never_comes_is_suspended_and_any_site_completes
     run.world.syncer.start()
     run["a"].revive()
     assert run.go(10)["a"].over_code == SUSPENDED, "only the user lifts it"
-    run.world.syncer.tell(ev.Listed(("a",)))
+    run.world.syncer.tell(ev.SitesListed(("a",)))
     run["a"].revive()
     scripts.finish()
     scripts.assert_each_sample_once()

@@ -229,7 +229,7 @@ def test_own_data_in_epochs_is_suspended_without_a_site_until_that_is_removed(fa
     run.until(lambda: run.syncer.state.outcome is not None, 6000)
     assert run.syncer.state.outcome == "suspended" and " b" in run.syncer.state.why
     run["b"].kill()
-    run.go(200).world.syncer.tell(ev.Listed(("a",)))
+    run.go(200).world.syncer.tell(ev.SitesListed(("a",)))
     run.world.syncer.tell(ev.RetireAsked("b"))
     run["a"].revive()
     assert ended(run)["outcome"] == "complete"

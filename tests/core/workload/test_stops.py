@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from atoll.core.job import Data, Job, RunRules, assign
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.placeholders import Placeholders
 from atoll.core.plans import Plan, Remarks
 from core.workload.test_length import Run
@@ -22,7 +22,7 @@ def refusals(one: Job, other: Job, rules: RunRules = RunRules(2), **run: Any) ->
     found = Run(**run)
     for name, job in (("a", one), ("b", other)):
         plan = Plan(job, assign(job, rules), Remarks(advice="Write this"))
-        found.tell(Standing(name, "p", "l", 1, plan=plan))
+        found.tell(LearnerReport(name, "p", "l", 1, plan=plan))
     return [news.why for news in found.news.values() if news.refused]
 
 

@@ -20,7 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import atoll
-from atoll.core.messages import Granted, Standing
+from atoll.core.messages import Granted, LearnerReport
 from atoll.core.settings import ProtocolSettings
 from atoll.learner.data import loader_options
 from atoll.learner.errors import DataError
@@ -72,7 +72,7 @@ class Lender(ScriptedSyncer):
     def settings(self) -> dict[str, Any]:
         return {**super().settings(), "dataset_items": self.dataset_items}
 
-    def hear(self, standing: Standing) -> None:
+    def hear(self, standing: LearnerReport) -> None:
         if standing.ahead and self.lends:
             numbers = range(max(1, standing.lease), standing.lease + standing.ahead + 1)
             size = self.lease_items

@@ -51,7 +51,7 @@ def new_process() -> None:
 class Process:
     """Has what a dealer needs of a learner."""
 
-    heard: RunProgress
+    run_progress: RunProgress
     data_seed: int
     data_group: DataGroup = DataGroup()  # noqa: RUF009
     exchange: Callable[[Any], list[Any]] = lambda own: [own]
@@ -60,8 +60,8 @@ class Process:
 
     def shared_samples(self, num_rows: int, reserve: int) -> SharedSamples:
         orders = EpochOrder(num_rows, 0), EpochOrder(num_rows, 1)
-        rows = SharedSamples(Channel(progress=self.heard), *orders)
-        if self.heard.lease_items:
+        rows = SharedSamples(Channel(progress=self.run_progress), *orders)
+        if self.run_progress.lease_items:
             rows.reserve(reserve)
         return rows
 
@@ -188,7 +188,7 @@ def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart:
 
 
 @pytest.mark.parametrize(
-    ("share", "heard", "lengths"),
+    ("share", "run_progress", "lengths"),
     [
         (0.25, {}, [26, 26, 101]),
         (1.0, {}, [101, 101, 101]),
@@ -198,11 +198,11 @@ def test_processes_only_read_the_same_if_they_do_so_alone(make: Make, are_apart:
     ids=["one of four sites", "alone", "without a syncer", "its own data"],
 )
 def test_epoch_ends_with_the_runs_pass_after_a_whole_step_but_the_last_is_whole(
-    share: float, heard: dict[str, Any], lengths: list[int]
+    share: float, run_progress: dict[str, Any], lengths: list[int]
 ) -> None:
     loader, found = loader_of(batch_size=4), []
-    process = Process(RunProgress(lease_items=16, **heard), 0)
-    process.heard = process.heard._replace(leases=(Granted(1, 0, 16),))
+    process = Process(RunProgress(lease_items=16, **run_progress), 0)
+    process.run_progress = process.run_progress._replace(leases=(Granted(1, 0, 16),))
     dealer = process.dealer(replace(job_of(loader, accumulation=4), epochs=3))
     dealer.share(loader)
     for _ in range(3):
@@ -241,10 +241,10 @@ def test_restarted_loop_trains_what_its_seat_still_owes(num_workers: int) -> Non
     half = BatchSlice(0.5, 1)
     stretches = (Stretch(0, 8, half), Stretch(240, 8, NO_SLICE), Stretch(320, 8, half))
 
-    def train(heard: RunProgress, num_steps: int) -> tuple[list[int], int]:
+    def train(run_progress: RunProgress, num_steps: int) -> tuple[list[int], int]:
         new_process()
         loader = loader_of(batch_size=8, shuffle=True, num_workers=num_workers)
-        dealer = Process(heard, heard.seat).dealer(job_of(loader, ends_itself=True))
+        dealer = Process(run_progress, run_progress.seat).dealer(job_of(loader, ends_itself=True))
         dealer.share(loader)
         rows = []
         for batch in islice(loader, num_steps):

@@ -1,6 +1,6 @@
 """Encodes and decodes control frames: the JSON messages between a learner and the syncer.
 
-A learner only sends `Standing` (its current state), and the syncer only sends `News`, so frames
+A learner only sends a `LearnerReport`, and the syncer only sends `News`, so the frames
 have no type tag. `decode` is safe for untrusted input: it either returns a message whose fields are
 all within their limits (`limits.py`), or raises `WireError`. Whether the message makes sense, and
 whether its sender may send it, is checked later.
@@ -17,26 +17,26 @@ import msgspec
 from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import LEARNER_FRAME_BYTES
 from atoll.common.protocol.limits import CLIPPED, LONGEST_PROBLEM, check_limits
-from atoll.core.messages import News, Standing
+from atoll.core.messages import LearnerReport, News
 
 _SHOWN = 200
 """A WireError quotes at most this many characters of the decoder's error."""
 
-M = TypeVar("M", Standing, News)
+M = TypeVar("M", LearnerReport, News)
 
 _encoder = msgspec.json.Encoder()
 # Created at import: msgspec may crash if two threads first use a class at the same time.
 _decoders: dict[type, msgspec.json.Decoder[Any]] = {
-    kind: msgspec.json.Decoder(kind) for kind in (Standing, News)
+    kind: msgspec.json.Decoder(kind) for kind in (LearnerReport, News)
 }
 
 
-def encode(message: Standing | News) -> str:
+def encode(message: LearnerReport | News) -> str:
     """Encode a message as a text frame, truncating human-readable fields that are too long."""
-    if isinstance(message, Standing):
+    if isinstance(message, LearnerReport):
         times = (message.step_s, message.step_age_s, message.fetch_s)
         if not all(map(math.isfinite, times)):  # JSON would encode them as null
-            raise WireError("malformed", "a time in a Standing message is not finite")
+            raise WireError("malformed", "a time in a LearnerReport message is not finite")
     elif len(message.problem) > LONGEST_PROBLEM:
         message = replace(message, problem="")  # the learner shows `why` instead
     for name, longest in CLIPPED.items():

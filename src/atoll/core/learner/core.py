@@ -236,7 +236,7 @@ class LearnerCore:
     def _dispatch(self, event: ev.LearnerEvent) -> None:
         state = self.state
         match event:
-            case ev.Boundary():
+            case ev.StepBoundary():
                 self._boundary(event)
             case msg.News():
                 self._on_news(event)
@@ -271,7 +271,7 @@ class LearnerCore:
                 state.link = event
             case ev.OwnFragmentRead():
                 self._start.fragment_read(event)
-            case ev.OwnRead():
+            case ev.OwnWeightsRead():
                 self._start.all_read(event)
                 self._must_report = True
             case ev.InitialUploaded():
@@ -332,7 +332,7 @@ class LearnerCore:
         header = (state.name, state.process, self.layout, state.num_reports)
         if not state.incarnation:
             # The learner is asking for a new life, so it reports nothing about the old one.
-            asking = msg.Standing(
+            asking = msg.LearnerReport(
                 *header,
                 epoch=state.epoch,
                 versions=state.versions,
@@ -343,7 +343,7 @@ class LearnerCore:
             self._out.add(fx.Say(asking, Reason("asks")))
             return
         sending, sent = self._fragments.pseudo_gradients()
-        standing = msg.Standing(
+        report = msg.LearnerReport(
             *header,
             incarnation=state.incarnation,
             epoch=state.epoch,
@@ -374,7 +374,7 @@ class LearnerCore:
             steps_before=state.steps_before,
             signs_of_life=state.signs_of_life,
         )
-        self._out.add(fx.Say(standing, Reason("leaves" if leaving else "stands", leaving)))
+        self._out.add(fx.Say(report, Reason("leaves" if leaving else "stands", leaving)))
 
     def _refuse(self, code: str, sentence: str) -> None:
         """Ignore the current event, and record why."""
@@ -498,7 +498,7 @@ class LearnerCore:
 
     # ------------------------------------------------------------ steps and progress
 
-    def _boundary(self, event: ev.Boundary) -> None:
+    def _boundary(self, event: ev.StepBoundary) -> None:
         """The loop is between two steps: record its counters and the orders it carried out."""
         state, before = self.state, self.state.loop
         # Counters that go backwards would corrupt the ledger, and the syncer would refuse every

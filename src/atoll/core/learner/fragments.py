@@ -12,7 +12,7 @@ pseudo-gradient's *fate* is whether it gets merged. `LearnerCore` drives these s
     the loop installed it     `_installed`  -> count the tokens     `ledger.py`
 
 The training loop never waits for any of this. It picks up *orders* at its next boundary, the moment
-between two steps, and reports the ones it carried out in a `Boundary` event. `proceed` runs after
+between two steps, and reports the finished ones in a `StepBoundary` event. `proceed` runs after
 every event and orders whatever is possible by then.
 
 **What an install does to the learner's work.** An example with 100 tokens per step: the syncer
@@ -418,7 +418,7 @@ class LearnerFragments:
         holding.call = 0
         state.transfers.append(Transfer(holding.number, id.number))
 
-    def carried_out(self, event: ev.Boundary) -> None:
+    def carried_out(self, event: ev.StepBoundary) -> None:
         """The loop reports which orders it carried out. It installs before it cuts."""
         for fragment in event.installs:
             holding = self.state.holding(fragment)

@@ -88,7 +88,7 @@ class LearnerStart:
         else:
             holding.fetched = 0
 
-    def all_read(self, event: ev.OwnRead) -> None:
+    def all_read(self, event: ev.OwnWeightsRead) -> None:
         """All of the learner's weights were read. The wait for the run's version 0 begins."""
         state = self.state
         if state.own_weights.status != READING:

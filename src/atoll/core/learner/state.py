@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from atoll.core.arithmetic import total
 from atoll.core.effects import InstallOrder
-from atoll.core.events import NEVER, Boundary, LinkMeasured
+from atoll.core.events import NEVER, LinkMeasured, StepBoundary
 from atoll.core.ids import USUAL, Coding, PseudoGradientId
 from atoll.core.learner.ledger import FragmentLedger
 from atoll.core.messages import RunProgress
@@ -50,7 +50,7 @@ NON_FINITE = "non_finite"
 
 LAST_CUT = -1
 """Used in place of a round number for a cut that is taken because the learner is leaving."""
-BEFORE_FIRST_STEP = Boundary(step=0, tokens=0, step_s=0.0)
+BEFORE_FIRST_STEP = StepBoundary(step=0, tokens=0, step_s=0.0)
 
 
 @dataclass(slots=True)
@@ -194,7 +194,7 @@ class LearnerState:
     """Smoothed time from the announcement of a version until it is downloaded."""
 
     # The training loop.
-    loop: Boundary = BEFORE_FIRST_STEP
+    loop: StepBoundary = BEFORE_FIRST_STEP
     """The loop's newest report. A new life doesn't reset its counts."""
     steps_before: int = 0
     """The loop's step count when this life began."""

@@ -101,7 +101,7 @@ def _deadline_s(
 def _transfer_time_s(run: RunSettings, member: Member) -> float:
     """A generous estimate of how long the learner needs to download and upload what is left."""
     # Recent round trips include the latency, which the link's speed doesn't show.
-    by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * (member.arrive_s + member.said.fetch_s)
+    by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * (member.arrive_s + member.report.fetch_s)
     longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s
     by_link_speed_s = min(intervals.last_transfers_s(member, run), longest_s)
     return max(by_round_trips_s, by_link_speed_s)

@@ -16,7 +16,7 @@ method. `tests/test_structure.py` enforces both. The workload can only log or se
 calls that get a `Recorder`.
 
 Terms: a *life* lasts from when a site's process joins until it leaves. A *record* is a decision
-that is written to the run's log. A `Standing` is a site's status report.
+that is written to the run's log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 
 from atoll.core import events as ev
 from atoll.core.effects import Credit, Merge, MergeTerm
-from atoll.core.messages import RunProgress, Standing
+from atoll.core.messages import LearnerReport, RunProgress
 from atoll.core.method.sync_interval import SyncInterval
 from atoll.core.method.weights import UsualStep
 from atoll.core.reasons import Reason
@@ -36,7 +36,7 @@ from atoll.core.states import Ending, Outcome, Stop
 
 Fields = dict[str, str]
 """The content of a record in the log."""
-Command = ev.RetireAsked | ev.Finished | ev.Listed | ev.GaveUp
+Command = ev.RetireAsked | ev.Finished | ev.SitesListed | ev.GaveUp
 """An event in which the user, `atoll up` or a site's supervisor says something about sites."""
 
 
@@ -71,10 +71,10 @@ class Workload(Protocol):
     def is_listed(self, name: str) -> bool:
         """Whether this site is among those that `atoll up` has most recently started."""
 
-    def why_no_length(self, said: Standing) -> Reason | None:
+    def why_no_length(self, report: LearnerReport) -> Reason | None:
         """A refusal if neither the site nor the run says how long to train; otherwise None."""
 
-    def admit(self, said: Standing) -> Fields | Rejection | None:
+    def admit(self, report: LearnerReport) -> Fields | Rejection | None:
         """Decide whether a site's job fits the run.
 
         Returns the fields to add to the record of its new life, or a rejection, or None if the
@@ -212,7 +212,7 @@ class MemberView(Protocol):
     incarnation: int
     state: str
     connected: bool
-    said: Standing
+    report: LearnerReport
     step: int
     tokens: int
     step_tokens: float

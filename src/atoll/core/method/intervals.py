@@ -117,19 +117,19 @@ def are_calls_paused(state: MethodState) -> bool:
 
 def _has_several_processes(state: MethodState) -> bool:
     """Whether any live, trusted learner trains in more than one process."""
-    return any(member.said.steps_ahead > 1 for member in state.trusted_live())
+    return any(member.report.steps_ahead > 1 for member in state.trusted_live())
 
 
 def is_being_measured(member: Member, state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether a learner has a download or an upload under way whose speed isn't known yet."""
-    said = member.said
+    report = member.report
     if member.state == AWAY:
         return False
-    if said.backlog and not said.down_bytes_s:
+    if report.backlog and not report.down_bytes_s:
         return True
-    if said.up_bytes_s:
+    if report.up_bytes_s:
         return False
-    for pseudo_gradient in said.sending:
+    for pseudo_gradient in report.sending:
         # The report may be older than the pseudo-gradient's arrival.
         fragment = state.fragments[pseudo_gradient.fragment]
         has_arrived = fragment.has(pseudo_gradient.id)
@@ -142,8 +142,8 @@ def _awaits_a_site(state: MethodState, settings: ProtocolSettings) -> bool:
     """Whether one of the M expected sites may still join, or has a link that isn't measured yet."""
     if state.now_s >= state.new_site_s + AWAITED_S:
         return False
-    reports = [member.said for member in state.trusted_live()]
-    is_unknown = any(not (said.up_bytes_s or said.down_bytes_s) for said in reports)
+    reports = [member.report for member in state.trusted_live()]
+    is_unknown = any(not (report.up_bytes_s or report.down_bytes_s) for report in reports)
     return is_unknown or len(state.processes) < settings.M
 
 
@@ -155,19 +155,19 @@ def _does_link_count(member: Member, state: MethodState) -> bool:
     come back to more versions than its link can catch up with.
     """
     is_gone = member.state == AWAY and state.now_s >= member.since_s + state.interval.duration_s
-    return member.name not in state.guests and not is_gone and UNSENT not in member.said.troubles
+    return member.name not in state.guests and not is_gone and UNSENT not in member.report.troubles
 
 
 def _upload_s(member: Member, run: RunSettings) -> float:
     """How long this learner needs to upload every fragment once; 0 if that isn't known."""
     # Until a direction has carried something, assume that it is like the other.
-    bytes_s = member.said.up_bytes_s or member.said.down_bytes_s
+    bytes_s = member.report.up_bytes_s or member.report.down_bytes_s
     return run.up_bytes / bytes_s if bytes_s else 0.0
 
 
 def _download_s(member: Member, run: RunSettings) -> float:
     """How long this learner needs to download one new version of every fragment; 0 if unknown."""
-    bytes_s = member.said.down_bytes_s or member.said.up_bytes_s
+    bytes_s = member.report.down_bytes_s or member.report.up_bytes_s
     return run.down_bytes / bytes_s if bytes_s else 0.0
 
 
@@ -176,7 +176,7 @@ def last_transfers_s(member: Member, run: RunSettings) -> float:
 
     The learner may have to download older versions before it can upload its last work.
     """
-    missed_rounds = member.said.backlog / len(member.through)
+    missed_rounds = member.report.backlog / len(member.through)
     return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
 
@@ -200,7 +200,7 @@ def _links_of(
             up_mbit_s=8e-6 * run.up_bytes / up_s if up_s else 0.0,
             down_mbit_s=8e-6 * run.down_bytes / down_s if down_s else 0.0,
             tokens_per_s=speeds.get(member.name, usual_speed),
-            missed_rounds=member.said.backlog / settings.P,
+            missed_rounds=member.report.backlog / settings.P,
             has_piled_up=_has_piled_up(member, state, relative_size * up_s / settings.P),
         )
         links.append(link)
@@ -213,8 +213,8 @@ def _has_piled_up(member: Member, state: MethodState, upload_s: float) -> bool:
     `upload_s` is the time for one upload. Two uploads may overlap briefly in any round, but then
     both are done within twice that time.
     """
-    calls_s = [state.fragments[each.fragment].called_s(each.call) for each in member.said.sending]
-    until_upload_starts_s = (2 * member.said.steps_ahead - 1) * member.step_s
+    calls_s = [state.fragments[each.fragment].called_s(each.call) for each in member.report.sending]
+    until_upload_starts_s = (2 * member.report.steps_ahead - 1) * member.step_s
     return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + until_upload_starts_s
 
 

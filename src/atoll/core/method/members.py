@@ -89,7 +89,7 @@ class Members:
         if member is not None:
             self._rounds.presence_changed(member)
 
-    def saw_newer_copy(self, said: msg.Standing) -> bool:
+    def saw_newer_copy(self, report: msg.LearnerReport) -> bool:
         """Whether a process has seen more of the run than this syncer has. If so, refuse it.
 
         A version is saved before it is announced, so a restart can't cause this. The syncer must
@@ -100,31 +100,31 @@ class Members:
         The process stays refused even if other learners advance this copy past it, because the two
         copies have diverged: version 50 of one is not version 50 of the other.
         """
-        state, name = self.state, said.learner
+        state, name = self.state, report.learner
         known = state.from_newer_copy.get(name)
-        is_known = known is not None and known.process == said.process
+        is_known = known is not None and known.process == report.process
         versions = total(max(0, fragment.version) for fragment in state.fragments)
-        is_ahead = said.epoch > state.epoch or said.versions > versions
+        is_ahead = report.epoch > state.epoch or report.versions > versions
         if not is_known and not is_ahead:
             return False
-        remember(state.from_newer_copy, name, Rival(said.process, state.now_s, state.now_s))
+        remember(state.from_newer_copy, name, Rival(report.process, state.now_s, state.now_s))
         reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
-        self._tell_refused(name, said.process, said.incarnation, reason, final=False)
+        self._tell_refused(name, report.process, report.incarnation, reason, final=False)
         if not is_known and name not in state.guests:  # a guest may be lying
             self.out.note(reason.code, reason.sentence)
         return True
 
-    def wants_to_join(self, said: msg.Standing) -> None:
+    def wants_to_join(self, report: msg.LearnerReport) -> None:
         """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
-        name, state = said.learner, self.state
-        is_new_process = not said.incarnation and state.processes.get(name) != said.process
-        may_resume = name not in state.guests and said.layout == self.run.layout
-        if said.resumes and is_new_process and may_resume:
+        name, state = report.learner, self.state
+        is_new_process = not report.incarnation and state.processes.get(name) != report.process
+        may_resume = name not in state.guests and report.layout == self.run.layout
+        if report.resumes and is_new_process and may_resume:
             self._phases.resume()
-        reason = self._refusal(said)
+        reason = self._refusal(report)
         old = state.roster.present(name)
         is_acceptable = reason is None or reason.code == FINISHING
-        if is_acceptable and old and old.state == AWAY and old.process != said.process:
+        if is_acceptable and old and old.state == AWAY and old.process != report.process:
             # The site was restarted, so its old process won't come back. Don't keep waiting for
             # that process's last work.
             if state.phase == FINISHING:
@@ -133,41 +133,41 @@ class Members:
             if old.has_stopped:
                 self._end_absent_life(old, "a new process has started there")
         if reason is not None:
-            self._reject(said, reason)
+            self._reject(report, reason)
             return
         member = state.roster.present(name)
-        if member and member.process == said.process and said.incarnation < member.incarnation:
+        if member and member.process == report.process and report.incarnation < member.incarnation:
             # It is already a member, but hasn't heard so yet.
             self._confirm_join(member)
             return
-        if said.incarnation:
+        if report.incarnation:
             # Only a process without a life may ask for one. Otherwise a duplicate of a learner's
             # goodbye message would make the learner rejoin.
             self._reject(
-                said, Reason(LIFE_OVER, "the run has given up on this process: join again")
+                report, Reason(LIFE_OVER, "the run has given up on this process: join again")
             )
             return
-        if member is not None and self._keeps_its_name(member, said):
+        if member is not None and self._keeps_its_name(member, report):
             return
-        if state.asking.get(name) == said.process:
+        if state.asking.get(name) == report.process:
             return  # its new life is being written to disk, and it asks again every beat
-        self._admit(said)
+        self._admit(report)
 
-    def _admit(self, said: msg.Standing) -> None:
+    def _admit(self, report: msg.LearnerReport) -> None:
         """Write the record of a new life, if the site's job fits the run. `begin_life` follows."""
-        state, name = self.state, said.learner
-        match self._workload.admit(said):
+        state, name = self.state, report.learner
+        match self._workload.admit(report):
             case Rejection(reason=reason, stops_all=True):
-                self._tell_refused(name, said.process, said.incarnation, reason)
+                self._tell_refused(name, report.process, report.incarnation, reason)
                 self._stop_all_sites(reason)
             case Rejection(reason=reason):
-                self._reject(said, reason)
+                self._reject(report, reason)
             case dict() as job_fields:
                 state.incarnation += 1
-                state.asking[name] = said.process
+                state.asking[name] = report.process
                 fields = {
                     "learner": name,
-                    "process": said.process,
+                    "process": report.process,
                     "incarnation": str(state.incarnation),
                 }
                 if name in state.guests:
@@ -226,39 +226,39 @@ class Members:
         """End a member's life, tell its process why, and don't let that process join again."""
         self.state.bar(member, reason)
         self._tell_refused(member.name, member.process, member.incarnation, reason)
-        member.said = replace(member.said, is_done=False)
+        member.report = replace(member.report, is_done=False)
         self._depart(member, code, reason.sentence, self.state.now_s, missing_why=WAS_STOPPED)
 
-    def _refusal(self, said: msg.Standing) -> Reason | None:
+    def _refusal(self, report: msg.LearnerReport) -> Reason | None:
         """Why a process can't take part; None if it can."""
-        name, state = said.learner, self.state
+        name, state = report.learner, self.state
         present = state.roster.present(name)
         if not is_name(name):
             text = f"{name[:LONGEST_NAME]!r} can't be a site's name: use letters, digits, - and _"
             return Reason("malformed", text)
-        if said.layout != self.run.layout:
+        if report.layout != self.run.layout:
             return Reason(
                 "layout",
-                f"{name}'s model doesn't match this run's ({said.layout}, {self.run.layout}): "
+                f"{name}'s model doesn't match this run's ({report.layout}, {self.run.layout}): "
                 "the architecture or the frozen parameters differ",
             )
-        if reason := state.why_stopped(name, said.process):
+        if reason := state.why_stopped(name, report.process):
             return reason
         if state.stopped_why and self._workload.is_listed(name):
             # This site was started with the others, but was still loading when they were stopped.
             return Reason("stopped", state.stopped_why, state.stopped_problem)
-        is_member = present is not None and present.process == said.process
-        has_old_life = present is not None and 0 < said.incarnation < present.incarnation
-        if state.was_replaced(name, said.process) or (has_old_life and not is_member):
+        is_member = present is not None and present.process == report.process
+        has_old_life = present is not None and 0 < report.incarnation < present.incarnation
+        if state.was_replaced(name, report.process) or (has_old_life and not is_member):
             return Reason(REPLACED, f"a newer process has joined as {name}")
         if state.phase == SUSPENDED:
             return self._suspension_reason()
         if state.phase == FINISHING and not is_member:
             text = "the run is ending: you will get its final model"
             return Reason(FINISHING, text)
-        return self._workload.why_no_length(said)
+        return self._workload.why_no_length(report)
 
-    def _keeps_its_name(self, member: Member, said: msg.Standing) -> bool:
+    def _keeps_its_name(self, member: Member, report: msg.LearnerReport) -> bool:
         """Whether the member keeps its name when another process asks for it. If so, refuse that
         one.
 
@@ -269,8 +269,8 @@ class Members:
         if member.state == AWAY:
             return False
         rival = state.rivals.get(member.name)
-        if rival is None or rival.process != said.process:
-            rival = Rival(said.process, asked_s=state.now_s)
+        if rival is None or rival.process != report.process:
+            rival = Rival(report.process, asked_s=state.now_s)
             state.rivals[member.name] = rival
         is_alive = member.heard_s >= rival.asked_s + beat_s
         if not is_alive and state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s:
@@ -278,15 +278,15 @@ class Members:
         if is_alive:
             rival.refused_s = state.now_s
         reason = Reason(DISPUTED, sentence(DISPUTED, [member.name]))
-        self._tell_refused(member.name, said.process, said.incarnation, reason, final=is_alive)
+        self._tell_refused(member.name, report.process, report.incarnation, reason, final=is_alive)
         self.out.note(reason.code, reason.sentence)
         return True
 
-    def _reject(self, said: msg.Standing, reason: Reason) -> None:
+    def _reject(self, report: msg.LearnerReport, reason: Reason) -> None:
         """Refuse a request to join, and tell the process whether it is worth asking again."""
         final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
-        self._tell_refused(said.learner, said.process, said.incarnation, reason, final)
-        self.out.refuse(said.learner, reason.code, reason.sentence)
+        self._tell_refused(report.learner, report.process, report.incarnation, reason, final)
+        self.out.refuse(report.learner, reason.code, reason.sentence)
 
     def _tell_refused(
         self, name: str, process: str, life: int, reason: Reason, final: bool = True
@@ -391,11 +391,11 @@ class Members:
 
     def leave(self, member: Member) -> None:
         """Handle a learner that leaves on purpose. Its remaining work may still be merged."""
-        why = member.said.leaving
+        why = member.report.leaving
         if member.name in self.state.guests:  # quote it, or it could pose as Atoll's own advice
             why = 'the guest wrote "{}"'.format(why[:LONGEST_QUOTE].replace('"', "'"))
         self._depart(member, LEFT, why, self.state.now_s, missing_why=why)
-        if member.said.is_done:
+        if member.report.is_done:
             sent = min(unmerged.sent_step(member, fragment) for fragment in self.state.fragments)
             self._workload.on_loop_end(member, max(0, member.step - sent), self.out)
         self._schedule_life_end(member, self.state.now_s)
@@ -414,7 +414,7 @@ class Members:
             self._end_absent_life(member, "its loop has ended")
         self._workload.on_command(event, member is not None, self.out)
 
-    def listed(self, event: ev.Listed) -> None:
+    def listed(self, event: ev.SitesListed) -> None:
         """Record which sites `atoll up` is starting, and resume the run if it is suspended."""
         self._workload.on_command(event, was_member=False, out=self.out)
         self._phases.resume(may_have_ended=event.continues)
@@ -426,7 +426,7 @@ class Members:
         is being reclaimed, the work that has arrived is still merged.
         """
         code = LEFT if member.has_stopped else LOST
-        member.said = replace(member.said, is_done=False)
+        member.report = replace(member.report, is_done=False)
         self._depart(member, code, why, member.since_s, missing_why=LOST_LINK)
         if code == LEFT:
             self._schedule_life_end(member, self.state.now_s)

@@ -124,8 +124,8 @@ def fates_of(
     Only those that won't be merged, or must be uploaded again, get a fate. A merged pseudo-gradient
     is reported together with the version that contains it.
     """
-    fates, sending = [], member.said.sending
-    for index, pseudo_gradient in enumerate((*sending, *member.said.sent)):
+    fates, sending = [], member.report.sending
+    for index, pseudo_gradient in enumerate((*sending, *member.report.sent)):
         fragment = state.fragments[pseudo_gradient.fragment]
         if fragment.has_merged(pseudo_gradient.id) or fragment.has(pseudo_gradient.id):
             continue

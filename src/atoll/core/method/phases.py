@@ -227,16 +227,16 @@ class Phases:
         """Announce the digest of the initialiser's weights, and ask matching learners to help."""
         state = self.state
         initialiser = state.roster.current(state.initialiser, state.initialiser_life)
-        if initialiser is None or not initialiser.said.initial_digest:
+        if initialiser is None or not initialiser.report.initial_digest:
             return
-        if state.initial_digest != initialiser.said.initial_digest:
-            state.initial_digest = initialiser.said.initial_digest
+        if state.initial_digest != initialiser.report.initial_digest:
+            state.initial_digest = initialiser.report.initial_digest
             self.out.notify(state.roster.members)
         others = [member for member in state.roster.everybody() if member is not initialiser]
         matching = [
             member
             for member in others
-            if member.said.initial_digest == state.initial_digest
+            if member.report.initial_digest == state.initial_digest
             and member.name not in state.guests
         ]
         # More helpers than fragments would only send the same ones.

@@ -81,7 +81,7 @@ class Round:
         (`steps_ahead`), and may wait as many steps again for a free buffer.
         """
         return any(
-            members[name].step <= step + 2 * members[name].said.steps_ahead
+            members[name].step <= step + 2 * members[name].report.steps_ahead
             for name, step in self.called_steps.items()
             if name in self.missing
         )

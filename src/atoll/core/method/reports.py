@@ -1,4 +1,4 @@
-"""Handles a learner's status report (`Standing`), which is by far the syncer's most frequent event.
+"""Handles a `LearnerReport`, which is by far the syncer's most frequent event.
 
 A learner reports after every step, and at least every `beat_s`. A report from a process that hasn't
 joined yet is a request to join, and goes to `members.py`. A member's report is first validated.
@@ -36,34 +36,34 @@ class Reports:
         self._rounds = rounds
         self._members = members
 
-    def handle(self, said: msg.Standing) -> None:
+    def handle(self, report: msg.LearnerReport) -> None:
         """Handle a report from any process, whether or not it has joined."""
-        if defect := self._why_malformed(said):
-            self._out.refuse(said.learner, "malformed", defect)
+        if defect := self._why_malformed(report):
+            self._out.refuse(report.learner, "malformed", defect)
             return
-        if self._members.saw_newer_copy(said):
+        if self._members.saw_newer_copy(report):
             return
-        member = self.state.roster.current(said.learner, said.incarnation)
-        if member is None or member.process != said.process:
-            self._members.wants_to_join(said)
+        member = self.state.roster.current(report.learner, report.incarnation)
+        if member is None or member.process != report.process:
+            self._members.wants_to_join(report)
         else:
-            self._from_member(member, said)
+            self._from_member(member, report)
 
-    def _from_member(self, member: Member, said: msg.Standing) -> None:
+    def _from_member(self, member: Member, report: msg.LearnerReport) -> None:
         """Handle a report from a learner that has joined."""
         member.heard_s = self.state.now_s
         is_back = self._members.came_back(member)
-        is_newer = said.number > member.said.number
-        has_stepped = is_newer and said.step > member.step and said.tokens >= member.tokens
+        is_newer = report.number > member.report.number
+        has_stepped = is_newer and report.step > member.step and report.tokens >= member.tokens
         is_first_step, had_stopped = has_stepped and not member.step, member.has_stopped
         if is_newer:
-            member.said = said
+            member.report = report
 
         # Update the learner's counts first, or rounds would expect too few tokens from it.
         if has_stepped:
             self._count_steps(member)
         elif member.has_stopped:
-            self.state.count_tokens(member, said.tokens, said.step)
+            self.state.count_tokens(member, report.tokens, report.step)
         has_new_state = (is_newer and self._update_busy(member)) or is_back
         if has_new_state or is_first_step:
             self._rounds.presence_changed(member)
@@ -77,9 +77,9 @@ class Reports:
 
     def _count_steps(self, member: Member) -> None:
         """Store the step and token counts from a learner's newest report."""
-        said, num_steps = member.said, member.said.step - member.step
-        self.state.count_tokens(member, said.tokens, said.step)
-        member.step, member.step_s, member.stepped_s = said.step, said.step_s, self.state.now_s
+        report, num_steps = member.report, member.report.step - member.step
+        self.state.count_tokens(member, report.tokens, report.step)
+        member.step, member.step_s, member.stepped_s = report.step, report.step_s, self.state.now_s
         self._workload.on_step(member, num_steps)
 
     def _advance_rounds(self, member: Member, has_stepped: bool, has_new_state: bool) -> None:
@@ -110,7 +110,7 @@ class Reports:
 
         Each of the last three checks may end the learner's membership.
         """
-        state, is_leaving = self.state, bool(member.said.leaving)
+        state, is_leaving = self.state, bool(member.report.leaving)
         self._workload.hand_out_data(member, self._out)
         self._rounds.check_pseudo_gradients(member)
         self._members.check_batches(member)
@@ -120,41 +120,43 @@ class Reports:
         if is_leaving and state.roster.present(member.name):
             self._members.leave(member)
 
-    def _why_malformed(self, said: msg.Standing) -> str:
+    def _why_malformed(self, report: msg.LearnerReport) -> str:
         """Describe the first impossible value in a report; empty if the report is valid."""
-        if not 0 <= said.tokens < BEYOND_COUNT or said.step < 0:
-            return f"{said.tokens} tokens in {said.step} steps"
-        if not (0 <= said.step_s < BEYOND_TIME_S and 0 <= said.fetch_s < BEYOND_TIME_S):
-            return f"{said.step_s} s for a step, {said.fetch_s} s to fetch a version"
-        if 0 < said.step_s < MIN_STEP_S:
-            return f"{said.step_s} s for a step"
-        if not 0 <= said.step_age_s < NEVER or said.ahead < 0:
-            return f"a step {said.step_age_s} s ago, {said.ahead} leases ahead"
-        if len(said.origins) not in (0, len(self.state.fragments)):
-            return f"{len(said.origins)} origins"
-        if not 0 <= said.steps_ahead <= MOST_STEPS_AHEAD:
-            return f"{said.steps_ahead} steps ahead"
-        pseudo_gradients = (*said.sending, *said.sent)
+        if not 0 <= report.tokens < BEYOND_COUNT or report.step < 0:
+            return f"{report.tokens} tokens in {report.step} steps"
+        if not (0 <= report.step_s < BEYOND_TIME_S and 0 <= report.fetch_s < BEYOND_TIME_S):
+            return f"{report.step_s} s for a step, {report.fetch_s} s to fetch a version"
+        if 0 < report.step_s < MIN_STEP_S:
+            return f"{report.step_s} s for a step"
+        if not 0 <= report.step_age_s < NEVER or report.ahead < 0:
+            return f"a step {report.step_age_s} s ago, {report.ahead} leases ahead"
+        if len(report.origins) not in (0, len(self.state.fragments)):
+            return f"{len(report.origins)} origins"
+        if not 0 <= report.steps_ahead <= MOST_STEPS_AHEAD:
+            return f"{report.steps_ahead} steps ahead"
+        pseudo_gradients = (*report.sending, *report.sent)
         if len(pseudo_gradients) > MAX_PSEUDO_GRADIENTS * len(self.state.fragments):
             return f"{len(pseudo_gradients)} pseudo-gradients under way"
         for pseudo_gradient in pseudo_gradients:
             if self.state.fragment(pseudo_gradient.fragment) is None:
                 return f"there is no fragment {pseudo_gradient.fragment}"
             id = pseudo_gradient.id
-            if (id.learner, id.incarnation) != (said.learner, said.incarnation):
+            if (id.learner, id.incarnation) != (report.learner, report.incarnation):
                 return f"{pseudo_gradient.id} is not a pseudo-gradient of this life"
         return ""
 
     def _update_busy(self, member: Member) -> bool:
         """Switch a learner between live and busy as its report says. Returns whether it changed."""
-        said, roster = member.said, self.state.roster
-        if said.busy:
+        report, roster = member.report, self.state.roster
+        if report.busy:
             changed = roster.set_busy(member)
         else:
-            changed = roster.note_step_age(member, self.state.now_s, said.step_age_s, self.settings)
+            changed = roster.note_step_age(
+                member, self.state.now_s, report.step_age_s, self.settings
+            )
         if changed and member.state == LIVE:
             self._out.note("steps_again", f"{member.name} is training again")
         elif changed:
-            doing = f": {said.busy}" if said.busy else ""
+            doing = f": {report.busy}" if report.busy else ""
             self._out.note("busy", f"{member.name} is busy{doing}")
         return changed

@@ -20,7 +20,7 @@ import heapq
 from dataclasses import dataclass, field
 
 from atoll.core.events import NEVER
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings
 from atoll.core.states import AWAY, BUSY, LEFT, LIVE
@@ -47,7 +47,7 @@ class Member:
     """For each fragment, the number of the last round that the learner answered."""
     dropped: list[int]
     """For each fragment, the number of the newest valid pseudo-gradient that the syncer dropped."""
-    said: Standing
+    report: LearnerReport
     """The learner's newest report."""
     dropped_why: dict[int, Reason] = field(default_factory=dict)
     """For each fragment, why the pseudo-gradient in `dropped` was dropped."""
@@ -94,12 +94,12 @@ class Member:
     @property
     def has_stopped(self) -> bool:
         """Whether its loop has stopped training, and only sends the remaining work."""
-        return self.said.steps_ahead == 0
+        return self.report.steps_ahead == 0
 
     @property
     def own_steps(self) -> int:
         """The steps that its process has taken, including those of earlier lives."""
-        return self.said.steps_before + self.step
+        return self.report.steps_before + self.step
 
     @property
     def tokens_per_s(self) -> float:
@@ -111,7 +111,7 @@ class Member:
 
         `epoch` is the number of that start. With 0, the learner is sent everything.
         """
-        return self.said.heard if self.said.epoch == epoch else 0
+        return self.report.heard if self.report.epoch == epoch else 0
 
 
 def new_member(name: str, process: str, incarnation: int, num_fragments: int) -> Member:
@@ -125,7 +125,7 @@ def new_member(name: str, process: str, incarnation: int, num_fragments: int) ->
         called_tokens=[*zeros],
         answered=[*zeros],
         dropped=[*zeros],
-        said=Standing(name, process, "", 0),
+        report=LearnerReport(name, process, "", 0),
     )
 
 

@@ -53,25 +53,27 @@ def note_report(
     has_stepped: bool,
 ) -> None:
     """Advance or reset a trusted site's timers, after a new report from that site."""
-    clocks, said = state.clocks[member.name], member.said
+    clocks, report = state.clocks[member.name], member.report
     elapsed_s = min(state.now_s - clocks.reported_s, settings.silence_s)
     clocks.reported_s = state.now_s
     # A loop that skips every step still runs forward passes, so those no longer count as life.
-    shows_life = said.signs_of_life != clocks.signs_of_life and said.received.skipped < MOST_SKIPPED
-    clocks.signs_of_life = said.signs_of_life
+    shows_life = (
+        report.signs_of_life != clocks.signs_of_life and report.received.skipped < MOST_SKIPPED
+    )
+    clocks.signs_of_life = report.signs_of_life
     if shows_life:
         member.alive_s = state.now_s
-    clocks.busy_s = clocks.busy_s + elapsed_s if said.busy else 0.0
-    clocks.paused_s = clocks.paused_s + elapsed_s if said.busy and not shows_life else 0.0
+    clocks.busy_s = clocks.busy_s + elapsed_s if report.busy else 0.0
+    clocks.paused_s = clocks.paused_s + elapsed_s if report.busy and not shows_life else 0.0
     if has_stepped or shows_life:
         clocks.idle_s = 0.0
-    is_waiting_for_model = not member.step and (said.backlog or state.phase == INITIAL)
-    if said.busy or member.has_stopped or is_waiting_for_model:
+    is_waiting_for_model = not member.step and (report.backlog or state.phase == INITIAL)
+    if report.busy or member.has_stopped or is_waiting_for_model:
         return
     if not (has_stepped or shows_life):
         clocks.idle_s += elapsed_s
     # Work is only sent between two steps, so the time of one very long step doesn't count.
-    is_between_steps = said.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
+    is_between_steps = report.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
     if member.step and is_between_steps and not _are_merges_delayed(state, settings, workload):
         clocks.unmerged_s += elapsed_s
 
@@ -85,7 +87,7 @@ def _are_merges_delayed(state: MethodState, settings: ProtocolSettings, workload
     if intervals.are_calls_paused(state) or workload.is_merging_paused():
         return True
     not_training = (
-        site.said.busy or not site.step or site.has_stopped or site.state == AWAY
+        site.report.busy or not site.step or site.has_stopped or site.state == AWAY
         for site in state.trusted()
     )
     return settings.quorum > 1 and any(not_training)
@@ -112,7 +114,7 @@ def _why_not_stepping(
     settings: ProtocolSettings, run: RunSettings, member: Member, clocks: Clocks, fraction: float
 ) -> Reason | None:
     """Check the timers `paused_s` and `idle_s`."""
-    name, skipped = member.name, member.said.received.skipped
+    name, skipped = member.name, member.report.received.skipped
     code = HUNG if member.merged_tokens else STALLED
     long_limit_s = max(run.max_held_s, run.patience_s)
     if clocks.paused_s > fraction * long_limit_s:
@@ -180,7 +182,7 @@ def have_all_stalled(
 def long_pauses(state: MethodState, run: RunSettings) -> list[str]:
     """A warning for each site whose announced pause has lasted longer than `max_held_s`."""
     return [
-        f"{member.name} has been busy with {member.said.busy} for over {duration(run.max_held_s)}"
+        f"{member.name} has been busy with {member.report.busy} for over {duration(run.max_held_s)}"
         for member in state.trusted()
         if state.clocks[member.name].busy_s > run.max_held_s
     ]

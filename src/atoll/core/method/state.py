@@ -357,7 +357,7 @@ class MethodState:
     def pausing(self) -> list[str]:
         """The trusted learners that have announced a pause, such as an evaluation."""
         busy = [name for name in self.roster.names(BUSY) if name not in self.guests]
-        return [name for name in busy if self.roster.members[name].said.busy]
+        return [name for name in busy if self.roster.members[name].report.busy]
 
     def has_trusted(self, names: Iterable[str]) -> bool:
         """Whether one of these learners isn't a guest."""

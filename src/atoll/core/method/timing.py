@@ -71,7 +71,7 @@ def next_call_s(state: MethodState, settings: ProtocolSettings) -> float:
 def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Round:
     """Create a round that begins now, with its tau, grace periods and deadline."""
     live, step_s = state.trusted_live(), quorum_step_s(state, settings)
-    merge_and_download_s = state.merge_s + median([member.said.fetch_s for member in live])
+    merge_and_download_s = state.merge_s + median([member.report.fetch_s for member in live])
     tau = settings.tau
     if tau == "auto":
         tau = _tau(

@@ -36,7 +36,7 @@ def amounts(
 
 def settled_step(member: Member, fragment: Fragment) -> int:
     """The step up to which a learner's work in this fragment has been merged or dropped."""
-    origins = member.said.origins
+    origins = member.report.origins
     merged = member.through_steps.get(fragment.number, 0)
     return max(merged, origins[fragment.number]) if origins else merged
 
@@ -50,7 +50,7 @@ def sent_step(member: Member, fragment: Fragment) -> int:
 
 def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> float:
     """How long a training loop may go without a step or a forward pass before it counts as hung."""
-    if member.said.busy:  # nobody knows how long an evaluation takes
+    if member.report.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
     step_s = member.step_s or member.stepped_s - member.began_s
@@ -59,7 +59,7 @@ def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> 
 
 def is_getting_through(state: MethodState, member: Member) -> bool:
     """Whether a learner's link is fast enough for the rounds, and its uploads aren't stuck."""
-    return member.name not in state.interval.too_slow and UNSENT not in member.said.troubles
+    return member.name not in state.interval.too_slow and UNSENT not in member.report.troubles
 
 
 def _is_expected(
@@ -87,7 +87,7 @@ def _unmerged_in(fragment: Fragment, state: MethodState, run: RunSettings, membe
     has_missed_calls = len(call_times_s) == MISSED_CALLS and call_times_s[0] > member.merged_s
     if not member.step or has_missed_calls:
         return 0.0
-    last_step, num_ahead = member.step, member.said.steps_ahead
+    last_step, num_ahead = member.step, member.report.steps_ahead
     if member.state == LEFT:
         last_step, num_ahead = sent_step(member, fragment), 0
     num_steps = max(0, last_step - settled_step(member, fragment))

@@ -105,8 +105,8 @@ def _sites_by_cause(
         if why.code != ANOTHER_MODEL or name not in connected
     }
     too_slow = shown_links(state.interval.too_slow)
-    unsent = [member.name for member in members if UNSENT in member.said.troubles]
-    lossy = [member.name for member in members if LOSSY in member.said.troubles]
+    unsent = [member.name for member in members if UNSENT in member.report.troubles]
+    lossy = [member.name for member in members if LOSSY in member.report.troubles]
     # Only report unmerged work for sites where no more specific cause explains it.
     explained = {*too_slow, *unsent, *lossy}
     unmerged = _blamed_for(UNMERGED, blamed)

@@ -141,9 +141,9 @@ class SyncerCore:
 
     def _dispatch(self, event: ev.SyncerEvent) -> None:
         match event:
-            case msg.Standing():
+            case msg.LearnerReport():
                 self._reports.handle(event)
-            case ev.Arrived():
+            case ev.UploadArrived():
                 self._arrived(event)
             case ev.OutOfMemory():
                 self._rounds.make_room()
@@ -168,7 +168,7 @@ class SyncerCore:
                 self._members.retire(event)
             case ev.Finished():
                 self._members.finished(event)
-            case ev.Listed():
+            case ev.SitesListed():
                 self._members.listed(event)
             case ev.GaveUp():
                 self._members.gave_up(event)
@@ -198,7 +198,7 @@ class SyncerCore:
 
     # ------------------------------------------------------------ what the driver did
 
-    def _arrived(self, event: ev.Arrived) -> None:
+    def _arrived(self, event: ev.UploadArrived) -> None:
         """Pass an uploaded pseudo-gradient to the rounds. Its learner may have left meanwhile."""
         pseudo_gradient = event.pseudo_gradient
         member = self.state.roster.members.get(pseudo_gradient.id.learner)

@@ -223,7 +223,7 @@ def _changes(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -
             state.workload.life_of(member).plan,
             progress_for(state.workload, settings, run, member),
             num_sites,
-            member.said.received,
+            member.report.received,
         )
         for member in members
     }
@@ -302,7 +302,7 @@ def _share_done(state: SyncerState, run: RunSettings, count: ledger.Count) -> fl
 def _downloading_remark(state: SyncerState) -> str:
     """A remark if sites have joined, but don't train yet because they are far behind."""
     names = [
-        member.name for member in state.roster.live() if member.said.backlog and not member.step
+        member.name for member in state.roster.live() if member.report.backlog and not member.step
     ]
     return f"still downloading the model: {enumerated(names)}" if names else ""
 
@@ -359,7 +359,7 @@ def _waiting_text(state: SyncerState, settings: ProtocolSettings, run: RunSettin
 
 def _finishing_text(state: SyncerState, settings: ProtocolSettings, run: RunSettings) -> str:
     """What a run that is ending still waits for: the last steps, or the last merges."""
-    stepping = [member.name for member in state.trusted_live() if member.said.steps_ahead]
+    stepping = [member.name for member in state.trusted_live() if member.report.steps_ahead]
     if stepping:
         return f"the last steps are under way at {enumerated(stepping)}"
     num_final = len([fragment for fragment in state.fragments if fragment.final])

@@ -72,7 +72,7 @@ def departure(
     `has_left` is true if the site said goodbye, and false if it was lost. `since_s` is when it went
     away.
     """
-    is_done = has_left and member.said.is_done
+    is_done = has_left and member.report.is_done
     # Non-IID data is still needed, even if its site thinks that it is done.
     has_share = shares.are_in_force(state, run) and member.name in state.sites
     is_missed = not is_done or (has_share and state.view.phase == TRAINING)
@@ -104,7 +104,7 @@ def record_command(
     finished".
     """
     match command:
-        case ev.Listed(sites, has_own_data):
+        case ev.SitesListed(sites, has_own_data):
             fields = {"sites": " ".join(sites)}
             if has_own_data:
                 fields["has_own_data"] = "yes"

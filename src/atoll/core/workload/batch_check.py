@@ -45,15 +45,15 @@ def check(state: WorkloadState, run: RunSettings, member: MemberView) -> Rejecti
 
 def _find_twin(state: WorkloadState, member: MemberView) -> MemberView | None:
     """Store a site's newest counts and checksum. Returns another site with the same checksum."""
-    site, received = state.sites.get(member.name), member.said.received
+    site, received = state.sites.get(member.name), member.report.received
     if site is None:  # a guest could lie to get a trusted site stopped
         return None
     site.process_rows = received.num_samples
-    site.process_tokens = member.said.tokens_before + member.tokens
+    site.process_tokens = member.report.tokens_before + member.tokens
     checksums, window = state.life_of(member).samples, received.window
     if not received.checksum or window in checksums or len(checksums) >= MOST_CHECKSUMS:
         return None
-    is_of_earlier_life = member.said.steps_before > 0 and not checksums
+    is_of_earlier_life = member.report.steps_before > 0 and not checksums
     checksums[window] = "" if is_of_earlier_life else received.checksum
     # Equal batches are expected in two cases: slices of a small batch overlap on purpose, and the
     # batches that a site read before it lost its place and rejoined were dealt to other sites.

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from atoll.core import problems
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.method.interface import Fields, MemberView, Recorder, Rejection
 from atoll.core.plans import NO_PLAN, Plan, difference
 from atoll.core.reasons import ENDED, NO_LENGTH_YET, SUSPENDED, Reason
@@ -55,24 +55,24 @@ class Before:
     is_new_process: bool
 
 
-def why_no_length(state: WorkloadState, run: RunSettings, said: Standing) -> Reason | None:
+def why_no_length(state: WorkloadState, run: RunSettings, report: LearnerReport) -> Reason | None:
     """Why a site can't join, if neither it nor the run says how long to train."""
     if state.length.total(run) or state.length.has_whole_loops:
         return None
-    if said.learner in state.view.guests:
+    if report.learner in state.view.guests:
         return Reason(NO_LENGTH_YET, "this run has no length until a trusted site has joined")
-    assignment = (said.plan or NO_PLAN).assignment
+    assignment = (report.plan or NO_PLAN).assignment
     return None if assignment.steps or assignment.ends_itself else NO_LENGTH
 
 
 def admit(
-    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, said: Standing
+    state: WorkloadState, settings: ProtocolSettings, run: RunSettings, report: LearnerReport
 ) -> Fields | Rejection | None:
     """Fields for the record of a site's new life, or a rejection. None means: ask again later."""
-    view, name, plan = state.view, said.learner, said.plan
+    view, name, plan = state.view, report.learner, report.plan
     if plan is not None and name not in view.guests:
         plan = with_dataset(state, name, plan, run.data_rule)
-    fields = {"training": said.training} if said.training else {}
+    fields = {"training": report.training} if report.training else {}
     if plan is not None:
         fields |= plan.to_record()
     if name in view.guests:
@@ -140,7 +140,7 @@ def _decisions_for(
     )
     fields = {"role": state.length.role_of(name, plan, now, run), "data": run.data_rule}
     if plan is not None and plan.assignment.reading == "interleaved" and not run.has_own_data:
-        positions = [member.said.received.stream_position for member in state.view.trusted()]
+        positions = [member.report.received.stream_position for member in state.view.trusted()]
         fields["furthest_row"] = str(max([0, *positions, *state.seats.rows.values()]))
     if plan is not None and plan.assignment.reading == "leased":
         fields |= _lease_fields(state, settings, run, plan, now.others.values())

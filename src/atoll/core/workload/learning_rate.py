@@ -143,7 +143,7 @@ def _effective_sites(state: WorkloadState, settings: ProtocolSettings, run: RunS
         member.tokens_per_s for member in members if member.tokens and member.step and member.step_s
     ]
     # A site that is about to take its first steps counts like the average site.
-    starting = [member for member in members if not member.step_s and not member.said.backlog]
+    starting = [member for member in members if not member.step_s and not member.report.backlog]
     usual = math.fsum(speeds) / len(speeds) if speeds else 1.0
     speeds += [usual] * len(starting)
     whole = math.fsum(speeds)

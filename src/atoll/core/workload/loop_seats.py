@@ -233,14 +233,14 @@ def learning_rate_limit(
     if not _is_late(state, run, member):
         return NO_LIMIT
     if leaders := whole_loops(state):
-        rates = [leader.said.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for leader in leaders]
+        rates = [leader.report.metrics.get(LEARNING_RATE_METRIC, NO_LIMIT) for leader in leaders]
         return min(NO_LIMIT, max([0.0, *rates]))
     # No whole loop is running. This loop will be stopped before its own schedule has decayed, so
     # decay its learning rate in proportion to the work that is left.
     number = state.sites[member.name].seat
     whole = due_of(state, settings, run, number) * state.life_of(member).part.size
     share_left = min(1.0, left_in(state, settings, run, number) / whole) if whole else 1.0
-    rate = member.said.metrics.get(LEARNING_RATE_METRIC)
+    rate = member.report.metrics.get(LEARNING_RATE_METRIC)
     return NO_LIMIT if rate is None else min(NO_LIMIT, max(0.0, rate * share_left))
 
 

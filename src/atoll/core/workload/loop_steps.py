@@ -31,7 +31,7 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
     """Remember how far a loop had come at the reported step, for when that step is merged."""
     if not state.length.ends_with_loops(run):
         return
-    number, sliced = state.sites[member.name].seat, member.said.received.sliced
+    number, sliced = state.sites[member.name].seat, member.report.received.sliced
     slices.follow(state, member, is_sliced=kind_of(state, run) == "sliced")
     reached = Reached(member.step, member.step, number, 0)
     if sliced is not None:
@@ -42,7 +42,7 @@ def note_report(state: WorkloadState, run: RunSettings, member: MemberView) -> N
         life.reached.append(Reached(0, whole_steps, reached.seat, 0))
     life.reached.append(reached)
     # Drop the entries for steps that no future pseudo-gradient can contain.
-    settled = min(member.said.origins, default=0)
+    settled = min(member.report.origins, default=0)
     while len(life.reached) > 2 and life.reached[1].step <= settled:
         del life.reached[0]
 

@@ -37,7 +37,7 @@ def progress_for(
         in_steps=run.unit == "steps",
         sync_interval=state.view.needed_steps,
         done=state.done,
-        done_step=member.step + member.said.steps_ahead if member.step else 0,
+        done_step=member.step + member.report.steps_ahead if member.step else 0,
         step_share=progress.step_share(state, run, member),
         must_stop=progress.must_stop(state, member),
         scaling=learning_rate.of_member(state, settings, run, member),
@@ -45,7 +45,7 @@ def progress_for(
         stretches=stretches,
         position=slices.position_of(state, seat) if stretches else 0,
         seat=seat,
-        stream_position=member.said.received.stream_position or state.seats.rows.get(seat, 0),
+        stream_position=member.report.received.stream_position or state.seats.rows.get(seat, 0),
         added_at=tuple(state.seats.added_at),
         lease_items=min(book.items, lease_items) if state.has_leases_for(member) else 0,
         leases=book.to_read(member.incarnation),
@@ -57,12 +57,12 @@ def progress_for(
 
 def grant_leases(state: WorkloadState, member: MemberView, out: Recorder) -> None:
     """Grant leases until the site has its reserve. The site hears of each once it is on disk."""
-    book, said, incarnation = state.leases, member.said, member.incarnation
-    book.begin(incarnation, said.lease, said.step)
+    book, report, incarnation = state.leases, member.report, member.incarnation
+    book.begin(incarnation, report.lease, report.step)
     if state.view.phase in (FINISHING, ENDED) or not state.has_leases_for(member):
         return
     reserve = [lease for lease in book.held_by(incarnation) if not lease.is_begun]
-    for _ in range(min(said.ahead, MOST_AHEAD) - len(reserve)):
+    for _ in range(min(report.ahead, MOST_AHEAD) - len(reserve)):
         span = book.span_for(state.plan_of(member))
         # Single returned blocks go to the sites with the smallest leases, which they fit best.
         readers = [other for other in state.view.trusted() if state.has_leases_for(other)]
@@ -95,11 +95,11 @@ def record_stream_position(
     state: WorkloadState, settings: ProtocolSettings, member: MemberView, out: Recorder
 ) -> None:
     """Log how far a site has read in its stream: once a round (H steps), and when it stops."""
-    site, position = state.sites.get(member.name), member.said.received.stream_position
+    site, position = state.sites.get(member.name), member.report.received.stream_position
     if site is None or position in (0, state.seats.rows.get(site.seat)):
         return
     life = state.life_of(member)
-    if member.step >= life.seated_step + settings.H or member.has_stopped or member.said.leaving:
+    if member.step >= life.seated_step + settings.H or member.has_stopped or member.report.leaving:
         life.seated_step = member.step
         reason = Reason("seat", f"{member.name} has read {position} samples of its stream")
         out.record("seat", {"seat": str(site.seat), "row": str(position)}, reason, wait=False)

@@ -90,7 +90,7 @@ def shown(state: WorkloadState, run: RunSettings, count: ledger.Count) -> float:
     if state.loops.have_begun_again and (own := loops.share_of_leader(state)) is not None:
         return own
     under_way = math.fsum(
-        state.life_of(member).counts * member.said.steps_ahead * step_worth(state, run, member)
+        state.life_of(member).counts * member.report.steps_ahead * step_worth(state, run, member)
         for member in state.view.roster.everybody()
         if state.life_of(member).unmerged
     )

@@ -57,7 +57,7 @@ def position_of(state: WorkloadState, number: int) -> int:
     if seat is None:
         return 0
     member = state.view.roster.members.get(seat.site)
-    sliced = member.said.received.sliced if member else None
+    sliced = member.report.received.sliced if member else None
     reported = sliced.position if sliced and sliced.seat == number else 0
     return max(reported, seat.position(len(state.view.fragments)))
 
@@ -129,7 +129,7 @@ def divide(
     `members` are the running loops, `kept` are the seats that are reserved for sites to come, and
     `end` is the position at which the loops end.
     """
-    if any(member.state == AWAY and member.said.number for member in members):
+    if any(member.state == AWAY and member.report.number for member in members):
         return  # that site may be training on, and nobody knows how far it has come
     by_seat = {state.sites[member.name].seat: member for member in members}
     seats, slicings = sorted([*by_seat, *kept]), state.loops.divisions
@@ -201,7 +201,7 @@ def _first_undealt(
     positions = [position_of(state, number) for number in state.seats.taken]
     positions += [seat.end.position for seat in state.seats.taken.values() if seat.end]
     for member in members:
-        number, sliced = state.sites[member.name].seat, member.said.received.sliced
+        number, sliced = state.sites[member.name].seat, member.report.received.sliced
         if next_slicing(state, number) is not None:
             num_steps = NEWS_STEPS + (settings.beat_s / member.step_s if member.step_s else 0)
             drawn = max(sliced.drawn if sliced else 0, position_of(state, number))

@@ -5,7 +5,7 @@ datasets, learning rates or the run's length. It asks a `Workload` about those, 
 has happened. `JobWorkload` is that object. Nearly all of its methods only call the module that has
 the rule, so this file also serves as an index. `method/interface.py` documents each method.
 
-A *member* is a site that is currently in the run, and `said` is its latest report. A method that
+A *member* is a site that is currently in the run, and `report` is its latest report. A method that
 gets `out` may write log records and notify sites through it.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from atoll.core.effects import Credit, Merge, MergeTerm
 from atoll.core.events import NEVER
-from atoll.core.messages import RunProgress, Standing
+from atoll.core.messages import LearnerReport, RunProgress
 from atoll.core.method.interface import (
     Command,
     Fields,
@@ -61,11 +61,11 @@ class JobWorkload:
     def is_listed(self, name: str) -> bool:
         return name in self.state.listed
 
-    def why_no_length(self, said: Standing) -> Reason | None:
-        return joining.why_no_length(self.state, self.run, said)
+    def why_no_length(self, report: LearnerReport) -> Reason | None:
+        return joining.why_no_length(self.state, self.run, report)
 
-    def admit(self, said: Standing) -> Fields | Rejection | None:
-        return joining.admit(self.state, self.settings, self.run, said)
+    def admit(self, report: LearnerReport) -> Fields | Rejection | None:
+        return joining.admit(self.state, self.settings, self.run, report)
 
     def check_batches(self, member: MemberView) -> Rejection | None:
         return batch_check.check(self.state, self.run, member)
@@ -153,17 +153,17 @@ class JobWorkload:
         return joining.joined(self.state, self.settings, self.run, member, self._before, out)
 
     def on_step(self, member: MemberView, num_steps: int) -> None:
-        state, said, site = self.state, member.said, self.state.sites.get(member.name)
+        state, report, site = self.state, member.report, self.state.sites.get(member.name)
         if site is None:  # a guest
             return
         loop_steps.note_report(state, self.run, member)
-        if said.step_s:
+        if report.step_s:
             site.timed_work += num_steps * progress.step_worth(state, self.run, member)
-            site.timed_s += num_steps * said.step_s
-        if "loss" in said.metrics:
-            site.losses.add(said.metrics["loss"])
+            site.timed_s += num_steps * report.step_s
+        if "loss" in report.metrics:
+            site.losses.add(report.metrics["loss"])
             if shares.may_be_non_iid(state, self.run):
-                site.signs.add_loss(said.metrics["loss"], state.lowest_loss)
+                site.signs.add_loss(report.metrics["loss"], state.lowest_loss)
 
     def on_unmerged(self, member: MemberView, amounts: Sequence[float]) -> None:
         progress.set_unmerged(self.state, self.run, member, amounts)

@@ -254,7 +254,7 @@ class Site:
             self._leave_if_told()
         self._dealer.stepped()
         for seat in self._seats:
-            seat.stepped(self._runtime.heard)
+            seat.stepped(self._runtime.run_progress)
         return not self._is_over
 
     def _observe_step(self) -> None:
@@ -263,7 +263,7 @@ class Site:
         # Sites in different epochs may well have the same batches, so salt the checksums.
         shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.epoch))
         # With `share`, slices begin at once, so there is no whole step to compare with.
-        is_sliced = self._finds_loader and self._runtime.heard.part != WHOLE
+        is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
         self._runtime.received = self._inputs.received._replace(

@@ -82,7 +82,7 @@ class Dealer:
         sampler_hook.dealers[:] = [self]
 
     def _heard(self) -> RunProgress:
-        return self._learner.heard
+        return self._learner.run_progress
 
     @property
     def _is_following(self) -> bool:
@@ -182,7 +182,7 @@ class Dealer:
             reserve = reserve_for(loader, math.ceil(batch_samples), self._assignment.accumulation)
             leases = learner.shared_samples(job.data.num_rows, reserve)
         sampler, rank = original_sampler(loader), self._seed_index or 0
-        seat = 0 if learner.terms.has_own_data else learner.heard.seat
+        seat = 0 if learner.terms.has_own_data else learner.run_progress.seat
         self._hands[loader] = LoaderState(
             common=SeededEpochs(sampler, f"{learner.run_seed}/{rank}"),
             own=SeededEpochs(sampler, f"{learner.data_seed}/{rank}/{self._num_adopted[length]}"),

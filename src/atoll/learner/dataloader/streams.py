@@ -128,7 +128,7 @@ def seat_of(
     """Create the site's `StreamSeat`. One batch consumes `batch_samples` samples of the stream, and
     the loader prefetches `num_ahead` batches.
     """
-    run, terms = learner.heard, learner.terms
+    run, terms = learner.run_progress, learner.terms
     num_seats = 1 if terms.has_own_data else terms.protocol.M
     # An earlier run, or one machine's checkpoint, may have read the first batches.
     num_read = run.in_steps * run.skipped * assignment.accumulation * assignment.division

@@ -206,7 +206,7 @@ class Handlers:
         run.
         """
         try:
-            listed = msgspec.json.decode(await call.body(SMALL_BYTES), type=ev.Listed)
+            listed = msgspec.json.decode(await call.body(SMALL_BYTES), type=ev.SitesListed)
         except msgspec.DecodeError as error:
             raise Refusal(400, "malformed", f"can't read the list of sites: {error}") from error
         if not all(map(is_name, listed.sites)):

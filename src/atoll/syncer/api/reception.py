@@ -15,7 +15,7 @@ from atoll.common.protocol.frames import decode, encode
 from atoll.common.protocol.passes import ANYBODY, Pass
 from atoll.common.store.log.entries import Revoked
 from atoll.core import events as ev
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.method.news import refusal_for
 from atoll.core.reasons import Reason
 from atoll.core.states import AWAY
@@ -41,29 +41,29 @@ class Reception:
         Raises WireError if it is malformed.
         """
         began_s = time.thread_time()
-        standing = decode(frame, Standing)
+        report = decode(frame, LearnerReport)
         took_s = time.thread_time() - began_s
-        self._context.control.ask(self._heard, link, standing)
+        self._context.control.ask(self._heard, link, report)
         # Incarnation 0 means a request to join, which is more work for the syncer.
-        price_s = CHEAP_S if standing.incarnation else COSTLY_S
+        price_s = CHEAP_S if report.incarnation else COSTLY_S
         num_bytes = len(frame.encode()) if link.pass_.is_guest else 0
         await account.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
 
-    def _heard(self, link: Link, standing: Standing) -> None:
+    def _heard(self, link: Link, report: LearnerReport) -> None:
         """Give a decoded message to the core if its pass is valid, and otherwise refuse the
         learner.
         """
         run = self.driver.open_run()
         try:
-            self._context.revocations.check(link.pass_, standing.learner)
-            self.check_invite(standing.learner, link.pass_, may_join=True)
-            self.driver.links.greet(link, standing, run.names_in_use)
+            self._context.revocations.check(link.pass_, report.learner)
+            self.check_invite(report.learner, link.pass_, may_join=True)
+            self.driver.links.greet(link, report, run.names_in_use)
         except Refusal as error:
-            self._context.notes.refused(standing.learner, Reason(error.code, error.sentence))
-            self._refuse(link, standing, error)
+            self._context.notes.refused(report.learner, Reason(error.code, error.sentence))
+            self._refuse(link, report, error)
         else:
-            self.note_pass(standing.learner, link.pass_)
-            run.tell(standing)
+            self.note_pass(report.learner, link.pass_)
+            run.tell(report)
 
     def check_invite(self, learner: str, pass_: Pass, may_join: bool = False) -> None:
         """Keep a guest with an invite such as `gpu-*` from acting as another site's `gpu-1`.
@@ -87,13 +87,13 @@ class Reception:
         if run.state.guests.get(learner) != guest_tokens:
             run.tell(ev.Invited(learner, pass_.is_guest, pass_.tokens))
 
-    def _refuse(self, link: Link, standing: Standing, why: Refusal) -> None:
+    def _refuse(self, link: Link, report: LearnerReport, why: Refusal) -> None:
         """Tell a learner that it can't take part. If that is final, also close its connection."""
         state = self.driver.open_run().state
         is_final = why.retry_s == 0
         reason = Reason(why.code, why.sentence)
         news = refusal_for(
-            state, standing.learner, standing.process, standing.incarnation, reason, is_final
+            state, report.learner, report.process, report.incarnation, reason, is_final
         )
         link.send(encode(news))
         if is_final:

@@ -233,7 +233,7 @@ class TransferDesk:
             # It must use the codec it claims: fewer bits are judged more leniently.
             defect = "malformed"
         self._reception.note_pass(pseudo_gradient.id.learner, pass_)
-        for effect in self._driver.open_run().tell(ev.Arrived(pseudo_gradient, defect)):
+        for effect in self._driver.open_run().tell(ev.UploadArrived(pseudo_gradient, defect)):
             if isinstance(effect, fx.Refuse) and effect.reason.code != "duplicate":
                 stale = Reason("stale", effect.reason.sentence)
                 self._driver.uploads.drop((pseudo_gradient.id, pseudo_gradient.fragment), stale)

@@ -11,7 +11,7 @@ from atoll.common.observe.tape.format import Header
 from atoll.common.observe.tape.read import TapeError, read_tapes
 from atoll.common.observe.tape.record import TapeWriter
 from atoll.core import events as ev
-from atoll.core.messages import Standing
+from atoll.core.messages import LearnerReport
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.syncer.core import SyncerCore
 
@@ -30,7 +30,7 @@ def test_recorded_entries_read_back_in_order(tmp_path: Path) -> None:
         core, writer = begin(tmp_path)
         seen = []
         for now_s, event in (
-            (0.1, Standing("lab", "p1", "layout", 1)),
+            (0.1, LearnerReport("lab", "p1", "layout", 1)),
             (1 / 3, ev.InitialStored(1, "x")),
         ):
             effects = core.handle(now_s, event)
@@ -78,7 +78,7 @@ def test_failing_disk_ends_the_tape_with_one_warning(
 
 
 def test_entry_that_cannot_be_encoded_ends_the_tape(tmp_path: Path) -> None:
-    for event in (object(), Standing("lab", "p1", "layout", 1 << 70)):
+    for event in (object(), LearnerReport("lab", "p1", "layout", 1 << 70)):
         _, writer = begin(tmp_path)
         writer.record(0.0, event, [])
         assert "ends here" in writer.stopped

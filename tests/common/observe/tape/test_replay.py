@@ -54,7 +54,7 @@ CHANGES: dict[str, tuple[str, Change]] = {
     "tokens of a merge": ("syncer", on_effect(fx.Merge, lambda m: replace(m, merged_tokens=1))),
     "a reason code": ("l0", on_effect(fx.CutOrder, lambda o: replace(o, reason=Reason("whim")))),
     "tau of a call": ("syncer", on_news_sent(lambda each: replace(each, tau=each.tau + 1))),
-    "steps of a boundary": ("l0", on_event(ev.Boundary, lambda b: replace(b, step=b.step + 1))),
+    "steps of a boundary": ("l0", on_event(ev.StepBoundary, lambda b: replace(b, step=b.step + 1))),
     "an effect less": ("l2", lambda e: replace(e, effects=e.effects[:-1])),
     "an event less": ("syncer", lambda e: None if isinstance(e.event, ev.Merged) else e),
     "an epoch that goes back": ("syncer", on_event(ev.Restarted, lambda r: replace(r, epoch=0))),

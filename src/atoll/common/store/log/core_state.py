@@ -39,7 +39,8 @@ def _with_workload(old: dict[str, Any]) -> dict[str, Any]:
     """
     lives, num_compared = old["roster"]["members"], old["tally"].get("compared", 0)
     for life in lives.values():
-        life["said"]["metrics"] = life["said"].pop("figures", {})  # the field's name in 0.6
+        life["report"] = report = life.pop("said")  # these two fields had other names in 0.6
+        report["metrics"] = report.pop("figures", {})
     return old | {
         "workload": old | {"lives": lives, "num_compared": num_compared},
         "clocks": {name: site.get("clocks", {}) for name, site in old["sites"].items()},
