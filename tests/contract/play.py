@@ -166,7 +166,7 @@ class JobWorld(World):
 
     def _start_sites(self, core: LaunchCore) -> None:
         has_own_data = len({self.sites[name].plan.job.data.source for name in self.listed}) > 1
-        due = core.due()
+        due = core.parts_to_start()
         for action in core.unreported_finishes(due):
             self._carry_out(action)
         if due or core.is_suspended:
@@ -175,7 +175,7 @@ class JobWorld(World):
             self.sites[name].lose()
             self.syncer.tell(ev.RetireAsked(name))
         core.status = self.status()
-        for part in core.needed(due):
+        for part in core.without_finished_sites(due):
             site = self.sites[part.name]
             site.is_lost = False
             site.launch(
@@ -184,7 +184,7 @@ class JobWorld(World):
             core.started.append(part.name)
             core.states[part.name] = site.state
         core.await_sites(self.clock.now_s)
-        core.stage, core.starting = "following", {}  # or a site that is lost at once ends `up`
+        core.stage, core.awaited_sites = "following", {}  # or a site that is lost at once ends `up`
 
     def _look(self, core: LaunchCore) -> Observation:
         states = {name: self.sites[name].state for name in core.sites}

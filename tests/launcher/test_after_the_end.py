@@ -136,11 +136,11 @@ def test_down_waits_for_a_site_that_saves_long_after_the_syncer_has_exited(
         return PartState("over") if name == "syncer" else PartState("running", node=saving)
 
     clock, run = Clock(), FoundRun("reef", RunFolder(tmp_path))
-    run.syncer_on = "here"
+    run.syncer_place = "here"
     run.found["here"] = {name: state_now(name, "here") for name in ("syncer", "a")}
     monkeypatch.setattr(run, "state_now", state_now)
     monkeypatch.setattr(down, "time", clock)
-    down.Teardown(run)._end_in_order(None)
+    down.Teardown(run)._end_gracefully(None)
     assert clock.now_s == pytest.approx(5000, abs=5)
 
 

@@ -66,12 +66,12 @@ def status(phase: str = "training", *stepped: str, **more: Any) -> Any:
 def test_only_parts_that_are_not_running_as_wanted_are_due() -> None:
     core = Up("syncer").core
     core.states = {name: PartState("running", part.stamp) for name, part in core.parts.items()}
-    assert core.due() == []
+    assert core.parts_to_start() == []
     core.states["a"] = core.states["a"]._replace(phase="over")
     core.states["b"] = core.states["b"]._replace(stamp="older")
-    assert [part.name for part in core.due()] == ["b"]
+    assert [part.name for part in core.parts_to_start()] == ["b"]
     del core.states["syncer"]
-    assert [part.name for part in core.due()] == ["syncer", "a", "b"]
+    assert [part.name for part in core.parts_to_start()] == ["syncer", "a", "b"]
 
 
 def test_syncer_may_take_long_to_start_but_not_to_answer() -> None:
@@ -136,7 +136,7 @@ def test_every_crash_is_shown() -> None:
 def test_end_is_judged_by_a_status_that_is_newer_than_the_last_sites_end() -> None:
     up = Up("following")
     assert up.see(1, status(), a=OVER, b=PartState("stopped")) == []
-    assert up.core.places_to_ask(up.now_s, {"here": 60.0}) == ["here"]
+    assert up.core.places_to_poll(up.now_s, {"here": 60.0}) == ["here"]
     assert up.see(1, status("ended")) == [PartAction("show_results", "a")]
     assert up.core.stage == "over"
 
@@ -183,9 +183,9 @@ def test_syncer_is_told_of_a_loop_that_has_ended_while_it_was_away() -> None:
 def test_finished_site_starts_again_if_no_other_is_left_to_train_the_rest() -> None:
     core = Up("syncer").core
     core.states = {name: PartState("over", part.stamp) for name, part in core.parts.items()}
-    assert core.due() == []
+    assert core.parts_to_start() == []
     core.states["syncer"] = core.states["syncer"]._replace(phase="running")
-    assert [part.name for part in core.due()] == ["a", "b"]
+    assert [part.name for part in core.parts_to_start()] == ["a", "b"]
 
 
 def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued() -> None:
@@ -194,10 +194,10 @@ def test_finished_site_starts_again_in_a_suspended_run_while_another_is_queued()
     core.states["a"] = core.states["a"]._replace(phase="over", node=NodeState(finished_steps=9))
     core.states["b"] = core.states["b"]._replace(phase="waiting")
     core.status = status("training")
-    assert core.due() == []
+    assert core.parts_to_start() == []
     assert core.unreported_finishes([core.parts["a"]]) == [PartAction("finish", "a")]
     core.status = status("suspended")
-    assert core.due() == [core.parts["a"]]
+    assert core.parts_to_start() == [core.parts["a"]]
 
 
 def test_syncer_that_is_restarting_is_awaited_because_the_run_may_be_complete() -> None:

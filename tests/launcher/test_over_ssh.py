@@ -231,7 +231,9 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
     with monitoring(*folders_here()) as monitor:
         run = monitor.run
         assert command("down", "reef", "--only-stop") == 0
-        until(lambda: not run.state_now("syncer", run.syncer_on).is_active, "the syncer's exit", 60)
+        until(
+            lambda: not run.state_now("syncer", run.syncer_place).is_active, "the syncer's exit", 60
+        )
         assert monitor.poll().status["health"]["state"] == "incomplete"
     assert command("down", "reef") == 0
 

@@ -57,7 +57,7 @@ def write(path: Path, text: str = "") -> Path:
 def new_run(path: str = ".atoll/runs/reef", store: str = "", **places: str) -> RunFolder:
     folder = RunFolder(Path(path))
     folder.admit("reef", [] if store else [Address("127.0.0.1", 1)], False, store)
-    write(folder.places, json.dumps([*places.items()]))
+    write(folder.places_file, json.dumps([*places.items()]))
     return folder
 
 
@@ -158,7 +158,7 @@ def test_log_on_a_volume_is_found_after_the_home_folder_is_lost(root: Path) -> N
     run = new_run(syncer="ssh://box")
     engine = prepared("syncer", "ssh://box", run, folder=str(root / "volume"))
     log = write(root / "box/.atoll/reef/syncer" / syncers_store("reef", run.run_id) / ENTRY)
-    run.has_run.touch()
+    run.syncer_ran_flag.touch()
     shutil.rmtree(root / "box")
     assert "syncer" in engine.states() and not has_lost_log(engine, has_syncer_part=True)
     log.unlink()

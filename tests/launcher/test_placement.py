@@ -27,9 +27,9 @@ class World:
     def __init__(self, root: Path) -> None:
         self.folder = RunFolder(root)
         self.folder.admit("reef", [Address("127.0.0.1", 1)], has_tls=False)
-        self.folder.places.parent.mkdir()
-        self.folder.places.write_text(json.dumps([["syncer", A], ["gate", A], ["gate-2", B]]))
-        self.folder.has_run.touch()
+        self.folder.places_file.parent.mkdir()
+        self.folder.places_file.write_text(json.dumps([["syncer", A], ["gate", A], ["gate-2", B]]))
+        self.folder.syncer_ran_flag.touch()
         running = PartState("running", f"{self.folder.run_id}-0")
         self.machines = {A: {"syncer": running, "gate": running}, B: {"gate-2": running}, C: {}}
 
@@ -48,9 +48,9 @@ class World:
         sites = [{"name": name, "on": on} for name, on in zip(names, places, strict=True)]
         tables = {"launch": {"command": "train", "at": at}, "syncer": {"on": syncer}}
         file = sites_in({"site": sites, **tables}, "reef")
-        survey.ask_all(file)
+        survey.poll_named_and_earlier(file)
         on, why_lost = survey.place_syncer(file)
-        survey.record([("syncer", on), *zip(names, places, strict=True)])
+        survey.save_parts([("syncer", on), *zip(names, places, strict=True)])
         return names, on, bool(why_lost)
 
 

@@ -102,7 +102,7 @@ def launched_run(
     if run_file is not None:
         file = read_sites(run_file, run_file.stem)
         name, at = file.name, at or file.launch.at
-        has_recorded_places = RunFolder(directory or folder_named(name).root).places.exists()
+        has_recorded_places = RunFolder(directory or folder_named(name).root).places_file.exists()
         if not has_recorded_places:
             places += [table.on for table in (file.syncer, *file.sites) if table.on]
     elif root == Path(run):  # `run` is a folder, whose name may differ from the run's name
@@ -137,7 +137,7 @@ def _stop(found: FoundRun, as_json: bool) -> None:
         poll = Teardown(found, say=warn).stop()
     _print_end(poll, found.name, found.folder.root, as_json)
     _warn_of_left_parts(found)
-    if found.left:
+    if found.failed_places:
         raise typer.Exit(1)
 
 
@@ -167,7 +167,9 @@ def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: 
     used = dict.fromkeys([*(on for on, parts in found.found.items() if parts), *teardown.left_off])
     rented = [on for on in used if on != HERE and found.places[on].is_always_paid]
     if as_json:
-        left = {on: {"parts": found.names_at(on), "why": why} for on, why in found.left.items()}
+        left = {
+            on: {"parts": found.names_at(on), "why": why} for on, why in found.failed_places.items()
+        }
         print_json(
             {
                 "command": "down",
@@ -186,7 +188,7 @@ def take_down(found: FoundRun, options: ExportOptions, discards: bool, as_json: 
         if rented:
             names = ", ".join(rented)
             print(f"Atoll can't switch off {names}: end any rental yourself")
-    if teardown.problems or found.left:
+    if teardown.problems or found.failed_places:
         raise typer.Exit(1)
 
 
@@ -218,14 +220,14 @@ def _print_results(teardown: Teardown, discards: bool) -> None:
         what = "clean up anyway" if teardown.model else "give up the model"
         warn(f"Nothing was deleted: repeat this command, or {what} with `atoll down --discard`")
     _warn_of_left_parts(found)
-    if found.left and found.folder.root.exists():
+    if found.failed_places and found.folder.root.exists():
         warn(f"if those machines are gone for good, delete {found.folder.root}")
-    if not (teardown.problems or found.left):
+    if not (teardown.problems or found.failed_places):
         print(f"run {found.name!r} is down" + (", and its model was discarded" if discards else ""))
 
 
 def _warn_of_left_parts(found: FoundRun) -> None:
     """Warn about each place that couldn't be reached or cleaned up."""
-    for on, why in found.left.items():
+    for on, why in found.failed_places.items():
         names = ", ".join(found.names_at(on)) or "anything"
         warn(f"atoll: {names} on {on} may still cost money: {why}")

@@ -47,7 +47,7 @@ def _list_of_parts(found: FoundRun) -> str:
         (name, on, f"{state.phase} {state.why}".strip())
         for name, (on, state) in found.parts().items()
     ]
-    rows += [(", ".join(found.names_at(on)), on, why) for on, why in found.left.items()]
+    rows += [(", ".join(found.names_at(on)), on, why) for on, why in found.failed_places.items()]
     return "".join(f"{name:<16} {on:<32} {state}\n" for name, on, state in rows)
 
 
@@ -57,7 +57,7 @@ def _output_of(found: FoundRun, name: str, num_lines: int) -> str:
     if name in parts:
         on, _ = parts[name]
         return found.places[on].logs(name, num_lines)
-    for on, why in found.left.items():  # the places that didn't answer
+    for on, why in found.failed_places.items():  # the places that didn't answer
         if name in found.names_at(on):
             raise EngineError(f"{name} ({on}): {why}")
     raise SettingsError(f"run {found.name!r} has no {name!r}: use one of {', '.join(parts)}")

@@ -122,7 +122,7 @@ def _settings_file_in(folder: RunFolder) -> Path:
 
     `atoll up` adds settings that aren't in the run file, so its runs use the saved settings.
     """
-    if folder.places.exists():
+    if folder.places_file.exists():
         return folder.resolved
     if not (folder.invite.exists() and folder.run_file.exists()):
         raise SettingsError(

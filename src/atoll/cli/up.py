@@ -365,8 +365,8 @@ def _take_down_earlier(file: SitesFile, folder: RunFolder, as_json: bool) -> Non
     # An unreachable place that the new run doesn't use must not block the new run.
     with closing(Places(file.name, folder)) as places:
         survey = PlaceSurvey(places, folder)
-        survey.ask(on for _, on in survey.recorded)
-        survey.give_up_silent(file)
+        survey.poll_once(on for _, on in survey.recorded)
+        survey.record_gone_as_left_off(file)
     with found_run(file.name, folder, [], "") as found:
         take_down(found, ExportOptions(), discards=False, as_json=as_json)
 

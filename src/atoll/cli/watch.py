@@ -70,7 +70,7 @@ def watch(
     This is read-only. It exits when the run ends, or on Ctrl-C.
     """
     with ExitStack() as stack:
-        if RunFolder(run).places.exists():
+        if RunFolder(run).places_file.exists():
             # `atoll up` started this run, so its machines can tell why a syncer is silent.
             monitor = stack.enter_context(monitoring(RunFolder(run)))
             poll_again, first_poll, watcher = monitor.poll, monitor.poll(), monitor.watcher

@@ -3,7 +3,7 @@
 Four terms are used throughout:
 
     part     the syncer or one site: a unit that is started, watched and stopped (`node/part.py`)
-    place    where a part runs, such as `here` or `ssh://me@box`. In the code it is called `on`
+    place    where a part runs, such as `here` or `ssh://me@box`. The run file calls it `on`
     engine   the class that starts and stops parts at one kind of place (`engines/`)
     log      the *run's* log is the syncer's durable state, from which the model can be rebuilt;
              a *part's* log is what its processes have printed

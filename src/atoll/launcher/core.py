@@ -2,10 +2,10 @@
 
     Observation -> LaunchCore.handle -> actions (Show, Fail, PartAction)
 
-A *part* is the syncer or a site, and its *place* (`on` in the code) is the machine or cluster where
-it runs. The driver (`up.py`) polls the syncer, then the places that `places_to_ask` names, and
-passes both results to `handle`. Because of that order, a part's new state is never older than the
-status that comes with it. If a place doesn't answer, its parts keep their last known states.
+A *part* is the syncer or a site, and its *place* (`on` in the run file) is the machine or cluster
+where it runs. The driver (`up.py`) polls the syncer, then the places that `places_to_poll` names,
+and passes both results to `handle`. Because of that order, a part's new state is never older than
+the status that comes with it. If a place doesn't answer, its parts keep their last known states.
 
 The core goes through four stages:
 
@@ -138,7 +138,7 @@ class LaunchCore:
     """The syncer's last known status, with its health corrected (`health.py`)."""
     started: list[str] = field(default_factory=list)
     """The names of the parts that this command has started."""
-    starting: dict[str, float] = field(default_factory=dict)
+    awaited_sites: dict[str, float] = field(default_factory=dict)
     """The started sites that are still awaited, each with the last time it wasn't "unreachable"."""
     outcome: Outcome | None = None
     """Set in the stage "over". An unfinished run that has lost all its sites counts as suspended.
@@ -189,7 +189,7 @@ class LaunchCore:
         return {name: self.state_of(name) for name in self.parts if name != SYNCER}
 
     @property
-    def answering(self) -> dict[str, PartState]:
+    def reachable_states(self) -> dict[str, PartState]:
         """The state of each part whose place answered its last poll."""
         names = (
             name for name, part in self.parts.items() if part.table.on not in self._failing_since_s
@@ -253,7 +253,7 @@ class LaunchCore:
 
     # ------------------------------------------------------------ decisions
 
-    def due(self) -> list[Part]:
+    def parts_to_start(self) -> list[Part]:
         """The parts that have to be started, or restarted with a changed configuration."""
         return [part for part in self.parts.values() if not self._is_current(part)]
 
@@ -282,7 +282,7 @@ class LaunchCore:
             if self._is_finish_unreported(name)
         ]
 
-    def needed(self, due: Collection[Part]) -> list[Part]:
+    def without_finished_sites(self, due: Collection[Part]) -> list[Part]:
         """The `due` parts, without unchanged sites that the syncer lists as finished
         (`loop_seats.sites_to_leave_stopped`).
         """
@@ -302,15 +302,15 @@ class LaunchCore:
     def await_sites(self, now_s: float) -> None:
         """Enter the stage "sites". Call this right after starting the sites."""
         self.stage = "sites"
-        self.starting = {name: now_s for name in self.started if name != SYNCER}
+        self.awaited_sites = {name: now_s for name in self.started if name != SYNCER}
         known = self.status.get("learners", {})
         self._old_processes = {name: site["process"] for name, site in known.items()}
 
-    def places_to_ask(self, now_s: float, pauses_s: Mapping[str, float]) -> list[str]:
+    def places_to_poll(self, now_s: float, pauses_s: Mapping[str, float]) -> list[str]:
         """The places to poll now. `pauses_s` has each place's minimum time between two polls."""
         if self.stage == "syncer":
-            on = self.parts[SYNCER].table.on
-            pauses_s = {on: pauses_s[on]}
+            place = self.parts[SYNCER].table.on
+            pauses_s = {place: pauses_s[place]}
         is_healthy = not self.status.get("missing") and not self._is_health_unknown
         slowdown = (
             CALM_FACTOR if self.stage == "following" and is_healthy and not self.has_ended else 1
@@ -318,9 +318,9 @@ class LaunchCore:
         if self._idle_since_s < math.inf:  # the run is about to end, which needs fresh states
             return list(pauses_s)
         return [
-            on
-            for on, pause_s in pauses_s.items()
-            if now_s >= self._polled_s.get(on, -math.inf) + slowdown * pause_s
+            place
+            for place, pause_s in pauses_s.items()
+            if now_s >= self._polled_s.get(place, -math.inf) + slowdown * pause_s
         ]
 
     def handle(self, observation: Observation) -> list[Action]:
@@ -331,8 +331,10 @@ class LaunchCore:
         if self.stage != "syncer" or not observation.why_silent or self.has_ended:
             actions += self._handle_status(observation.status)
             if observation.silent_s > STALE_S and not self.has_ended:
-                on = self.parts[SYNCER].table.on
-                self.status = with_unknown_health(self.status, self.answering, on, self.repeat)
+                place = self.parts[SYNCER].table.on
+                self.status = with_unknown_health(
+                    self.status, self.reachable_states, place, self.repeat
+                )
         answered = [
             name for name, part in self.parts.items() if part.table.on in observation.states
         ]
@@ -353,9 +355,9 @@ class LaunchCore:
         The syncer would report an outage while we restart a site, or while a command keeps running
         after its training loop. In both cases the health is corrected.
         """
-        status = with_restarts_noted(status, self.answering, self.repeat)
+        status = with_restarts_noted(status, self.reachable_states, self.repeat)
         missing = set(status.get("missing", ()))
-        are_missing_starting = bool(missing) and missing.issubset(self.starting)
+        are_missing_starting = bool(missing) and missing.issubset(self.awaited_sites)
         have_loops_ended = {*self.sites} <= {*status.get("finished", ())}
         if are_missing_starting:
             status["health"]["why"] = f"waiting for {', '.join(sorted(missing))} to start"
@@ -374,7 +376,7 @@ class LaunchCore:
     def _show_events(self, status: Status, is_outage_expected: bool) -> Iterator[Action]:
         """Show the run's new events, except those that starting or finishing sites cause."""
         for at, kind, who, what in status.get("events", ()):
-            is_expected = who in self.starting if who else is_outage_expected
+            is_expected = who in self.awaited_sites if who else is_outage_expected
             # If the syncer has stopped the sites, the error that ends `up` already says why.
             is_expected |= kind == STOPPED and bool(status.get("stopped_why"))
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
@@ -391,18 +393,18 @@ class LaunchCore:
         self._polled_s |= dict.fromkeys(
             [*observation.states, *observation.errors], observation.now_s
         )
-        for on, error in observation.errors.items():  # this machine may be offline for a while
-            since_s = self._failing_since_s.setdefault(on, observation.now_s)
-            if on not in self._silent_places and observation.now_s > since_s + SILENT_S:
-                self._silent_places.add(on)
-                yield Show(on, f"doesn't answer, so its sites may be gone: {error}")
+        for place, error in observation.errors.items():  # this machine may be offline for a while
+            since_s = self._failing_since_s.setdefault(place, observation.now_s)
+            if place not in self._silent_places and observation.now_s > since_s + SILENT_S:
+                self._silent_places.add(place)
+                yield Show(place, f"doesn't answer, so its sites may be gone: {error}")
         for name, part in self.parts.items():
-            on = part.table.on
-            if on not in observation.states:
+            place = part.table.on
+            if place not in observation.states:
                 continue
-            self._failing_since_s.pop(on, None)
-            self._silent_places.discard(on)
-            state = observation.states[on].get(name, NOT_THERE)
+            self._failing_since_s.pop(place, None)
+            self._silent_places.discard(place)
+            state = observation.states[place].get(name, NOT_THERE)
             if state.phase == "waiting" and self.state_of(name).phase != "waiting":
                 yield Show(name, f"is waiting {state.why}")
             self.states[name] = state
@@ -458,27 +460,29 @@ class LaunchCore:
 
         `answered` has the parts whose states are from this poll.
         """
-        if self.starting:  # remember the changes: after a short run, the status no longer has them
+        if (
+            self.awaited_sites
+        ):  # remember the changes: after a short run, the status no longer has them
             self._changes = self.status.get("changes") or self._changes
         if not self.state_of(SYNCER).is_active and not self.has_ended:
             yield Fail(SYNCER)
-        for name in list(self.starting):
+        for name in list(self.awaited_sites):
             state, site = self.states[name], self.status.get("learners", {}).get(name)
             has_new_process = site and site["process"] != self._old_processes.get(name)
             has_stepped = site and has_new_process and site["step"]
             if has_stepped and self.has_remote_parts:
                 yield Show(name, "has joined")
             if has_stepped or state.phase in ("waiting", "over") or self._is_on_silent_place(name):
-                del self.starting[name]
+                del self.awaited_sites[name]
             elif state.is_cut_off and self._has_remaining_site():  # it had trained
-                del self.starting[name]
+                del self.awaited_sites[name]
                 yield from self._handle_site(name, was_active=True, is_fresh=True)
             elif state.node.is_sent_home:
-                del self.starting[name]
+                del self.awaited_sites[name]
             elif name in answered:
                 yield from self._await_site(name, now_s)
-        if not self.starting or self.is_suspended or (self.has_ended and not self.continues):
-            self.stage, self.starting = "following", {}
+        if not self.awaited_sites or self.is_suspended or (self.has_ended and not self.continues):
+            self.stage, self.awaited_sites = "following", {}
             if self._changes:
                 yield Show("run", f"has begun. This is {HEADING}:", "\n".join(self._changes))
 
@@ -486,9 +490,9 @@ class LaunchCore:
         """Fail if a site that hasn't stepped yet can't start. Otherwise show what it prints."""
         state = self.states[name]
         if state.node.stage != "unreachable":
-            self.starting[name] = now_s
+            self.awaited_sites[name] = now_s
         cannot_start = state.node.num_crashes and not state.node.has_stepped
-        if now_s > self.starting[name] + CUT_OFF_S or cannot_start or not state.is_active:
+        if now_s > self.awaited_sites[name] + CUT_OFF_S or cannot_start or not state.is_active:
             yield Fail(name)
         else:
             yield from self._show_new_crash(name)

@@ -8,7 +8,8 @@
     delete    the run's files, but only if the fetched copies are verified on this machine
 
 Each step is safe to repeat. Most errors aren't raised, but collected in `Teardown.problems`, or in
-`FoundRun.left` for a *place* (machine or cluster) that doesn't answer. `cli/down.py` prints them.
+`FoundRun.failed_places` for a *place* (machine or cluster) that doesn't answer. `cli/down.py`
+prints them.
 """
 
 from __future__ import annotations
@@ -215,7 +216,7 @@ class Teardown:
                     if run.is_by_hand:
                         self._end_by_hand(invite)
                     elif not discards:
-                        self._end_in_order(invite)
+                        self._end_gracefully(invite)
             if not discards and not self.problems:
                 self._fetch(output, options)
             self._clear_left_off(None if discards else output)
@@ -226,7 +227,7 @@ class Teardown:
             self._stop_all()
         if not self.problems:
             self._delete(invite)
-            if not run.left:
+            if not run.failed_places:
                 output.close()
 
     def rescue(self, out: Path) -> None:
@@ -247,16 +248,16 @@ class Teardown:
         Their files are first fetched into `output`, unless that is None.
         """
         survey = PlaceSurvey(self.run.places, self.run.folder)
-        survey.ask([*(part.on for part in survey.unremoved())])
+        survey.poll_once([*(part.on for part in survey.unremoved())])
         survey.found |= self.run.found
         self.left_off = list(dict.fromkeys(part.on for part in survey.left_off))
         for part in survey.unremoved():
-            if part.on not in survey.silent:
+            if part.on not in survey.unreachable:
                 with self.run.recording_errors(part.on):
                     self.kept += survey.remove(part, output)
-        for on in survey.silent:
-            command = f"atoll down {self.run.name} --site {quote(on)} --discard"
-            self.kept.append(f"{on} still doesn't answer. If it comes back, clear it: {command}")
+        for place in survey.unreachable:
+            command = f"atoll down {self.run.name} --site {quote(place)} --discard"
+            self.kept.append(f"{place} still doesn't answer. If it comes back, clear it: {command}")
 
     def stop(self) -> Poll:
         """End the run and stop its parts, but fetch and delete nothing. Returns the last poll."""
@@ -265,7 +266,7 @@ class Teardown:
             if invite is None:
                 return NO_SYNCER
             if not self.run.is_by_hand:
-                return self._end_in_order(invite)
+                return self._end_gracefully(invite)
             with self.run.reaching(invite) as watcher:
                 return end_and_wait(watcher, self.say)
         finally:
@@ -280,12 +281,12 @@ class Teardown:
 
     # ------------------------------------------------------------ end
 
-    def _end_in_order(self, invite: Invite) -> Poll:
+    def _end_gracefully(self, invite: Invite) -> Poll:
         """Have the syncer merge the remaining work, and let the trainers save. Returns the last
         poll.
         """
         run, poll = self.run, NO_SYNCER
-        syncer = run.found.get(run.syncer_on, {}).get(SYNCER)
+        syncer = run.found.get(run.syncer_place, {}).get(SYNCER)
         if syncer is not None and syncer.phase == "running":
             self.say("ending the run")
             start_relay(run.folder)  # the relay is gone if this machine has been rebooted
@@ -302,7 +303,7 @@ class Teardown:
         return has_no_model or (poll.silent_s > 5 and not self._syncer_now().is_active)
 
     def _syncer_now(self) -> PartState:
-        return self.run.state_now(SYNCER, self.run.syncer_on)
+        return self.run.state_now(SYNCER, self.run.syncer_place)
 
     def _await_trainers(self) -> None:
         """Wait while the trainers evaluate and save the final model.
@@ -312,14 +313,14 @@ class Teardown:
         up until the sites that had joined are done.
         """
         run, until_s = self.run, time.monotonic() + END_S
-        sites = {name: on for name, (on, _) in run.parts().items() if name != SYNCER}
+        sites = {name: place for name, (place, _) in run.parts().items() if name != SYNCER}
         has_announced = False
         while True:
             expects_sites = time.monotonic() < until_s and self._syncer_now().is_active
             awaited = []
-            for name, on in sites.items():
+            for name, place in sites.items():
                 with suppress(EngineError):  # keep waiting for the other sites
-                    state = run.state_now(name, on)
+                    state = run.state_now(name, place)
                     is_saving = state.node.stage == "running" and state.node.is_writing
                     if state.phase == "running" and (is_saving or expects_sites):
                         awaited.append(name)
@@ -328,7 +329,7 @@ class Teardown:
             if not has_announced:
                 self.say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
             has_announced = True
-            time.sleep(max(4 * POLL_S, run.places[run.syncer_on].poll_s))
+            time.sleep(max(4 * POLL_S, run.places[run.syncer_place].poll_s))
 
     def _end_by_hand(self, invite: Invite) -> None:
         """End a run that was started manually, and wait until its syncer has exited by itself."""
@@ -356,17 +357,17 @@ class Teardown:
         """Stop the syncer or all sites, unless they have been stopped already."""
 
         def stop(part: tuple[str, str]) -> None:
-            name, on = part
-            with self.run.recording_errors(on):
-                self.run.places[on].stop(name)
+            name, place = part
+            with self.run.recording_errors(place):
+                self.run.places[place].stop(name)
                 self._stopped.add(part)
 
         in_parallel(stop, [part for part in self._parts(is_syncer) if part not in self._stopped])
 
     def _parts(self, is_syncer: bool) -> list[tuple[str, str]]:
         """The name and the place of each site, or of the syncer."""
-        parts = [(name, on) for on in self.run.found for name in self.run.names_at(on)]
-        return [(name, on) for name, on in parts if (name == SYNCER) == is_syncer]
+        parts = [(name, place) for place in self.run.found for name in self.run.names_at(place)]
+        return [(name, place) for name, place in parts if (name == SYNCER) == is_syncer]
 
     # ------------------------------------------------------------ fetch
 
@@ -391,10 +392,10 @@ class Teardown:
 
     def _save_transient_logs(self, output: OutputFolder) -> None:
         """Save the logs that can't be downloaded as files. Some vanish when their part stops."""
-        for name, (on, _) in self.run.parts().items():
-            engine = self.run.places[on]
+        for name, (place, _) in self.run.parts().items():
+            engine = self.run.places[place]
             if not engine.files(name):
-                with self.run.recording_errors(on):
+                with self.run.recording_errors(place):
                     output.save(f"{name}.log", engine.logs(name, LOG_LINES))
 
     def _save_run_file(self, output: OutputFolder) -> None:
@@ -408,10 +409,10 @@ class Teardown:
         experiment = saved_experiment(self.run.folder)
         commands = experiment.commands if experiment else {}
         outputs = {}
-        for name, (on, _) in self.run.parts().items():
+        for name, (place, _) in self.run.parts().items():
             if name != SYNCER:
                 with suppress(EngineError):
-                    log = self.run.places[on].logs(name, NUM_SEARCHED_LINES)
+                    log = self.run.places[place].logs(name, NUM_SEARCHED_LINES)
                     outputs[name] = SiteOutput(commands.get(name, ""), last_command_lines(log))
         return outputs
 
@@ -419,7 +420,7 @@ class Teardown:
         from atoll.launcher.model_search import found_model  # deferred: torch takes seconds
 
         run = self.run
-        self._stopped.discard((SYNCER, run.syncer_on))  # the search may start it again
+        self._stopped.discard((SYNCER, run.syncer_place))  # the search may start it again
         with found_model(run, options.fp32, may_restart=True, say=self.say) as found:
             if found.parameters is None:
                 self.say("the run has no model to fetch")
@@ -429,8 +430,8 @@ class Teardown:
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
             self._past, self.status = found.past, found.past.status
-        if run.folder.places.exists() and not self.problems:
-            run.folder.was_fetched.touch()
+        if run.folder.places_file.exists() and not self.problems:
+            run.folder.fetched_flag.touch()
 
     def _export(
         self, parameters: Parameters, account: Account, output: OutputFolder, options: ExportOptions
@@ -455,11 +456,11 @@ class Teardown:
     def _fetch_files(self, output: OutputFolder) -> None:
         """Download the logs and files of the stopped parts, and set `cut_off` and `best`."""
         states, places = {}, {}
-        for name, (on, _) in self.run.parts().items():
-            if (name, on) in self._stopped:
-                with naming_errors(name, on):
-                    self._nodes[name, on] = nodes_of(self.run.places[on], name)
-                    states[name], places[name] = self.run.state_now(name, on), on
+        for name, (place, _) in self.run.parts().items():
+            if (name, place) in self._stopped:
+                with naming_errors(name, place):
+                    self._nodes[name, place] = nodes_of(self.run.places[place], name)
+                    states[name], places[name] = self.run.state_now(name, place), place
         self.cut_off = [name for name, state in states.items() if state.is_cut_off]
         best = best_checkpoint(states)
         best_in_output = output_path_of(*best) if best else None
@@ -485,16 +486,18 @@ class Teardown:
         # One part at a time, because places that share a home directory see the same folders. The
         # place from which the files were fetched comes first: only it knows what may be deleted.
         sites = sorted(self._parts(is_syncer=False), key=lambda part: part not in self._nodes)
-        for name, on in (*sites, *self._parts(is_syncer=True)):
-            if (name, on) in self._stopped:
-                with run.recording_errors(on):
-                    self.kept += remove_part(run.places[on], name, self._nodes.get((name, on)))
-        if invite is not None and invite.store and run.syncer_on not in run.left:
+        for name, place in (*sites, *self._parts(is_syncer=True)):
+            if (name, place) in self._stopped:
+                with run.recording_errors(place):
+                    self.kept += remove_part(
+                        run.places[place], name, self._nodes.get((name, place))
+                    )
+        if invite is not None and invite.store and run.syncer_place not in run.failed_places:
             delete_run(invite.store, invite.run_id)
             found = any_name_in(store_at(invite.store))
             if found is not None:
                 self.kept.append(f"left what isn't Atoll's in {invite.store}, such as {found}")
-        if not run.left and run.folder.invite.exists():
+        if not run.failed_places and run.folder.invite.exists():
             others = run.folder.delete()
             if others:
                 self.kept.append(

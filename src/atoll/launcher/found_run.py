@@ -1,8 +1,8 @@
 """Finds the parts of an existing run, for `atoll down`, `logs`, `export`, `watch` and `ls`.
 
-A *part* is the syncer or a site, and its *place* (`on` in the code) is the machine or cluster where
-it was started, such as "ssh://me@box". A place that doesn't answer is recorded in `FoundRun.left`,
-and isn't an error.
+A *part* is the syncer or a site, and its *place* (`on` in the run file) is the machine or cluster
+where it was started, such as "ssh://me@box". A place that doesn't answer is recorded in
+`FoundRun.failed_places`, and isn't an error.
 
 Only places that the user has named are contacted: those that `atoll up` has recorded in the run's
 folder, and those in the run file or on the command line. The syncer's files also list the run's
@@ -42,7 +42,7 @@ class FoundRun:
     """The run's bucket or shared folder, if the user has named one."""
     found: dict[str, dict[str, PartState]] = field(default_factory=dict)
     """For each place that has answered, the state of each part there, by name."""
-    left: dict[str, str] = field(default_factory=dict)
+    failed_places: dict[str, str] = field(default_factory=dict)
     """The error of each place that couldn't be accessed. Parts may be left running there."""
     syncer: Part | None = None
     """The syncer's description, including the run's keys, if it could be read from its place."""
@@ -53,7 +53,7 @@ class FoundRun:
         """The name and place of each part that `atoll up` has recorded."""
         self._foreign_parts: set[tuple[str, str]] = set()
         """The names and places of parts that were found, but aren't this run's."""
-        self.syncer_on = ""
+        self.syncer_place = ""
         """The syncer's place; empty if it is unknown."""
 
     def find(self, known: Iterable[str]) -> None:
@@ -62,34 +62,40 @@ class FoundRun:
 
         Raises SettingsError if there is no trace of the run.
         """
-        self.found, self.left, self._recorded = {}, {}, recorded_places(self.folder)
-        in_parallel(self._ask, dict.fromkeys([*known, *(on for _, on in self._recorded)]))
+        self.found, self.failed_places, self._recorded = {}, {}, recorded_places(self.folder)
+        in_parallel(self._poll, dict.fromkeys([*known, *(place for _, place in self._recorded)]))
         gone = self._forget_gone_places()
-        self.syncer_on = dict(self._recorded).get(SYNCER, "")
-        if self.syncer_on or not gone:
+        self.syncer_place = dict(self._recorded).get(SYNCER, "")
+        if self.syncer_place or not gone:
             self._find_syncer()
         self._forget_foreign_parts()
-        if not (any(self.found.values()) or self.left or self.folder.invite.exists()):
+        if not (any(self.found.values()) or self.failed_places or self.folder.invite.exists()):
             raise self._not_found_error()
 
     def _forget_gone_places(self) -> set[str]:
         """Forget the places that don't answer and that the user has given up. Returns them."""
         given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
-        gone = {on for name, on in self._recorded if on in self.left and (name, on) in given_up}
-        self._recorded = [(name, on) for name, on in self._recorded if on not in gone]
-        self.left = {on: why for on, why in self.left.items() if on not in gone}
+        gone = {
+            place
+            for name, place in self._recorded
+            if place in self.failed_places and (name, place) in given_up
+        }
+        self._recorded = [(name, place) for name, place in self._recorded if place not in gone]
+        self.failed_places = {
+            place: why for place, why in self.failed_places.items() if place not in gone
+        }
         return gone
 
     def _forget_foreign_parts(self) -> None:
         """Forget the parts that have another run's ID, or that `atoll up` didn't start there."""
         run_ids = self.folder.run_ids or ([self.syncer.run_id] if self.syncer else [])
-        recorded_at = {on for _, on in self._recorded}
-        for on, states in self.found.items():
+        recorded_at = {place for _, place in self._recorded}
+        for place, states in self.found.items():
             for name, state in list(states.items()):
-                is_unrecorded = on in recorded_at and (name, on) not in self._recorded
+                is_unrecorded = place in recorded_at and (name, place) not in self._recorded
                 if is_unrecorded or (run_ids and state.is_of_other_run(run_ids)):
                     del states[name]
-                    self._foreign_parts.add((name, on))
+                    self._foreign_parts.add((name, place))
 
     def _not_found_error(self) -> SettingsError:
         others = [folder.root.name for folder in folders_here()]
@@ -102,41 +108,41 @@ class FoundRun:
         return SettingsError(f"there is no run {self.name!r} in {where}: {fix}")
 
     def _find_syncer(self) -> None:
-        """Set `syncer` and `syncer_on` from the syncer's files, if a place has them."""
-        places = [on for on, parts in self.found.items() if SYNCER in parts]
-        if self.syncer_on:  # a site can't pose as the syncer
-            places = [on for on in places if on == self.syncer_on]
+        """Set `syncer` and `syncer_place` from the syncer's files, if a place has them."""
+        places = [place for place, parts in self.found.items() if SYNCER in parts]
+        if self.syncer_place:  # a site can't pose as the syncer
+            places = [place for place in places if place == self.syncer_place]
         copies: dict[str, Part] = {}
-        for on in places:
-            with self.recording_errors(on):
-                part = self.places[on].read_syncer()
+        for place in places:
+            with self.recording_errors(place):
+                part = self.places[place].read_syncer()
                 if part is not None:
-                    copies[on] = part
+                    copies[place] = part
         if not copies:
             return
         # Places that share a home directory all see the part. Prefer the place that it names.
-        on = max(copies, key=lambda on: copies[on].table.on == on)
-        part = copies[on]
+        place = max(copies, key=lambda place: copies[place].table.on == place)
+        part = copies[place]
         if part.run_id in self.folder.earlier_ids:
             return  # this syncer was replaced by a rescue (`rescue.py`)
         if self.folder.run_id not in ("", part.run_id):
             raise SettingsError(
-                f"the run {self.name!r} on {on} isn't the one in {self.folder.root}. To end it "
+                f"the run {self.name!r} on {place} isn't the one in {self.folder.root}. To end it "
                 "anyway, use --dir with a folder that is empty"
             )
-        self.syncer, self.syncer_on = part, on
+        self.syncer, self.syncer_place = part, place
 
-    def _ask(self, on: str) -> None:
-        with self.recording_errors(on):
-            self.found[on] = self.places[on].states()
+    def _poll(self, place: str) -> None:
+        with self.recording_errors(place):
+            self.found[place] = self.places[place].states()
 
     @contextmanager
-    def recording_errors(self, on: str) -> Iterator[None]:
-        """Catch an EngineError in this context, and record it in `left` for the place `on`."""
+    def recording_errors(self, place: str) -> Iterator[None]:
+        """Catch an EngineError in this context, and record it in `failed_places` for `place`."""
         try:
             yield
         except EngineError as error:
-            self.left.setdefault(on, str(error))
+            self.failed_places.setdefault(place, str(error))
 
     def parts(self) -> dict[str, tuple[str, PartState]]:
         """The place and the state of each part, by name.
@@ -145,32 +151,32 @@ class FoundRun:
         active wins.
         """
         found: dict[str, tuple[str, PartState]] = {}
-        for on, states in self.found.items():
+        for place, states in self.found.items():
             for name, state in states.items():
                 if name not in found or state.is_active:
-                    found[name] = (on, state)
+                    found[name] = (place, state)
         return found
 
     def states(self) -> dict[str, PartState]:
         """The state of each part, by name."""
         return {name: state for name, (_, state) in self.parts().items()}
 
-    def names_at(self, on: str) -> list[str]:
+    def names_at(self, place: str) -> list[str]:
         """The names of the parts that were found at a place, or that `atoll up` has recorded for
         it.
         """
-        recorded = (name for name, place in self._recorded if place == on)
-        names = dict.fromkeys([*self.found.get(on, ()), *recorded])
-        return [name for name in names if (name, on) not in self._foreign_parts]
+        recorded = (name for name, where in self._recorded if where == place)
+        names = dict.fromkeys([*self.found.get(place, ()), *recorded])
+        return [name for name in names if (name, place) not in self._foreign_parts]
 
-    def state_now(self, name: str, on: str) -> PartState:
+    def state_now(self, name: str, place: str) -> PartState:
         """Poll a part's place for its current state. Raises EngineError."""
-        return self.places[on].states().get(name, PartState("stopped"))
+        return self.places[place].states().get(name, PartState("stopped"))
 
     @property
     def is_by_hand(self) -> bool:
         """Whether the user has started the syncer and the sites manually, without `atoll up`."""
-        return self.folder.invite.exists() and not self.folder.places.exists()
+        return self.folder.invite.exists() and not self.folder.places_file.exists()
 
     def invite(self) -> Invite | None:
         """The run's invite, with an operator's rights if the run's secret is available.
@@ -185,13 +191,15 @@ class FoundRun:
             return replace(find_invite(self.store), store=self.store) if self.store else None
         invite = operators_invite(self.syncer)
         claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
-        unnamed = [on for on in claimed if on not in (HERE, *self.found, *self.left)]
-        options = [f"--site {quote(on)}" for on in unnamed]
+        unnamed = [
+            place for place in claimed if place not in (HERE, *self.found, *self.failed_places)
+        ]
+        options = [f"--site {quote(place)}" for place in unnamed]
         if invite.store not in ("", self.store):
             options.append(f"--at {quote(invite.store.rpartition('/')[0])}")
         if options:
             raise SettingsError(
-                f"the syncer on {self.syncer_on} says that the run also uses other places. If "
+                f"the syncer on {self.syncer_place} says that the run also uses other places. If "
                 f"these are yours, add them to this command: {printable(' '.join(options))}"
             )
         return invite
@@ -199,8 +207,8 @@ class FoundRun:
     def reaching(self, invite: Invite) -> AbstractContextManager[Watcher]:
         """A context with a watcher that is connected to the run's syncer."""
         if self.syncer is not None:
-            return reaching(self.places[self.syncer_on], self.syncer, invite)
-        is_log_here = self.syncer_on in ("", HERE) and self.folder.invite.exists()
+            return reaching(self.places[self.syncer_place], self.syncer, invite)
+        is_log_here = self.syncer_place in ("", HERE) and self.folder.invite.exists()
         blobs = self.folder.blobs() if is_log_here and not invite.store else None
         return nullcontext(Watcher(invite, blobs))
 

@@ -76,7 +76,7 @@ def _is_starting(state: PartState | None) -> bool:
 
 
 def with_unknown_health(
-    status: Status, states: Mapping[str, PartState], syncer_on: str, repeat: str
+    status: Status, states: Mapping[str, PartState], syncer_place: str, repeat: str
 ) -> Status:
     """Return the last status of a syncer that no longer answers, with its health set to "unknown".
 
@@ -88,13 +88,13 @@ def with_unknown_health(
     # The sites may have heard from the syncer more recently than this machine.
     heard = max(from_status, last_heard(states), key=lambda each: each.account.at)
     since = f" since {format_time(heard.account.at)}" if heard.account.at else ""
-    why = f"no news of the run{since}. {_what_to_do(states, syncer_on, repeat)}"
+    why = f"no news of the run{since}. {_what_to_do(states, syncer_place, repeat)}"
     return status | {"health": HealthStatus(state=UNKNOWN, why=why, progress=heard.progress)}
 
 
-def _what_to_do(states: Mapping[str, PartState], on: str, repeat: str) -> str:
-    """Advice for the user when the syncer at the place `on` doesn't answer."""
-    syncer, if_gone = states.get(SYNCER), f"If {on} is gone for good, leave it out and {repeat}"
+def _what_to_do(states: Mapping[str, PartState], place: str, repeat: str) -> str:
+    """Advice for the user when the syncer at `place` doesn't answer."""
+    syncer, if_gone = states.get(SYNCER), f"If {place} is gone for good, leave it out and {repeat}"
     if syncer is None and not states:
         return f"No machine of the run answers. If this one is offline, the run goes on. {if_gone}"
     if syncer is None:

@@ -105,15 +105,15 @@ class ModelSearch:
                 training_in_model=training_in_model(self.past.status),
             )
             return
-        if run.syncer is None and run.folder.was_fetched.exists():
+        if run.syncer is None and run.folder.fetched_flag.exists():
             return  # an earlier `down` fetched the model and removed the syncer, but not all sites
         self._try_copies(invite)
 
     def _try_copies(self, invite: Invite | None) -> None:
         """Use the newest readable copy at a site. Without one, raise unless no model is lost."""
         run = self.run
-        why_not = f"the run's log wasn't found on {run.syncer_on} (is its disk mounted?)"
-        why_not = self.log_error or (why_not if run.syncer_on else "its machine is gone")
+        why_not = f"the run's log wasn't found on {run.syncer_place} (is its disk mounted?)"
+        why_not = self.log_error or (why_not if run.syncer_place else "its machine is gone")
         # Try the copies even if the log has no model: the syncer may have begun a new log on an
         # empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
@@ -137,11 +137,11 @@ class ModelSearch:
             raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
         if self.has_read_log:
             return
-        if run.syncer_on in run.left or (run.left and not run.syncer_on):
+        if run.syncer_place in run.failed_places or (run.failed_places and not run.syncer_place):
             raise EngineError("can't reach the syncer, which has the model")
-        if not run.syncer_on and any(run.found.values()):
+        if not run.syncer_place and any(run.found.values()):
             raise EngineError("can't find the syncer: name its place with --site")
-        if copies or run.syncer is not None or run.folder.has_run.exists():
+        if copies or run.syncer is not None or run.folder.syncer_ran_flag.exists():
             raise NoModelError(f"the syncer has no model ({why_not}), and no site has a whole copy")
 
     # ------------------------------------------------------------ the syncer's log
@@ -154,16 +154,16 @@ class ModelSearch:
             if run.syncer is not None and blobs.get(RUN_ID) is None:
                 raise EngineError(f"this machine doesn't see the run in {invite.store}: mount that")
             self._read_log(invite, blobs)
-        elif run.syncer_on in ("", HERE) and run.folder.invite.exists():
+        elif run.syncer_place in ("", HERE) and run.folder.invite.exists():
             self._read_log(invite, run.folder.blobs())
         elif run.syncer is not None:
-            if has_lost_log(run.places[run.syncer_on], has_syncer_part=True):
+            if has_lost_log(run.places[run.syncer_place], has_syncer_part=True):
                 return  # a restarted syncer would begin a new log, and report no model
             try:
-                with naming_errors(SYNCER, run.syncer_on):
+                with naming_errors(SYNCER, run.syncer_place):
                     self._ask_syncer(run.syncer, invite)
             except (EngineError, RefusedHereError) as error:
-                nodes = run.places[run.syncer_on].files(SYNCER)
+                nodes = run.places[run.syncer_place].files(SYNCER)
                 if not nodes:
                     raise EngineError(str(error)) from error
                 if self.may_restart:
@@ -171,14 +171,14 @@ class ModelSearch:
                 self._read_log(invite, self._download_log(nodes[0], invite))
                 if not self.has_read_log:
                     raise EngineError(f"{error}. Its log is there, but can't be read") from error
-        elif run.syncer_on in run.left:
-            raise EngineError(run.left[run.syncer_on])
+        elif run.syncer_place in run.failed_places:
+            raise EngineError(run.failed_places[run.syncer_place])
 
     def _read_log(self, invite: Invite, blobs: Blobs) -> None:
         """Read the log in `blobs`, and set `parameters` if it has every fragment of the model."""
         if not has_begun(blobs):
             # An empty log only proves that there is no model if no syncer has ever run.
-            self.has_read_log = not self.run.folder.has_run.exists()
+            self.has_read_log = not self.run.folder.syncer_ran_flag.exists()
             return
         found = stored_model(read_run(blobs))
         self.has_read_log, self.past = True, load_history(blobs)
@@ -187,7 +187,7 @@ class ModelSearch:
 
     def _ask_syncer(self, syncer: Part, invite: Invite) -> None:
         """Get the model from the syncer, restarting it first if allowed. Raises EngineError."""
-        engine = self.run.places[self.run.syncer_on]
+        engine = self.run.places[self.run.syncer_place]
         if syncer.table.on != engine.on:
             raise EngineError("its part.json is for another place")
         if self.may_restart:  # a syncer exits after its run's end, unless `keeps_serving` is set
@@ -236,10 +236,10 @@ class ModelSearch:
 
     def _copies(self) -> Iterator[_SavedCopy]:
         """Yield the copy of each site that has one. Places that don't answer are skipped."""
-        for site, (on, _) in self.run.parts().items():
+        for site, (place, _) in self.run.parts().items():
             pattern, nodes = COPY_PATTERN.format(site=site), {}
-            with self.run.recording_errors(on):
-                for node in self.run.places[on].files(site):
+            with self.run.recording_errors(place):
+                for node in self.run.places[place].files(site):
                     nodes[node] = [file for file in node.new_files() if file.path.match(pattern)]
             times = [file.modified_s for files in nodes.values() for file in files]
             times += [path.stat().st_mtime for path in self.run.folder.root.glob(pattern)]

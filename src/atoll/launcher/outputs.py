@@ -65,7 +65,7 @@ class Node:
     label: str
     """Its name in the output folder: the part's name, or `NAME.2` and so on for further machines.
     """
-    on: str
+    place: str
     """The part's place, such as "ssh://me@box"."""
     files: PartFiles
     written: dict[PartFile, PurePosixPath]
@@ -244,7 +244,7 @@ class OutputFolder:
         downloads = set(new) - left
         if sum(file.num_bytes for file in downloads) >= LARGE_BYTES:
             self._say(f"fetching {_format_size(downloads)} from {node.label}")
-        with naming_errors(node.label, node.on):
+        with naming_errors(node.label, node.place):
             node.fetched |= node.files.download(targets)
 
 

@@ -53,25 +53,25 @@ class RunMonitor:
         if poll.answers or poll.status.get("phase") == ENDED:
             return replace(poll, status=with_restarts_noted(poll.status, states, REPEAT_UP))
         return replace(
-            poll, status=with_unknown_health(poll.status, states, self.run.syncer_on, REPEAT_UP)
+            poll, status=with_unknown_health(poll.status, states, self.run.syncer_place, REPEAT_UP)
         )
 
     def _ask_syncer(self) -> Poll:
         """Poll the syncer, connecting first if needed. If it has exited, read its last status."""
-        run, on = self.run, self.run.syncer_on
+        run, place = self.run, self.run.syncer_place
         syncer, tunnel_wait_s = run.states().get(SYNCER), 0
         try:
-            target = f"{on} {run.folder.run_id}"
+            target = f"{place} {run.folder.run_id}"
             can_connect = syncer or self.watcher.invite.store
             if self._connected_to != target and can_connect:
                 self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
                 self._connected_to = target
-                is_tunnel = syncer and syncer.is_active and on != HERE and not self.watcher.blobs
+                is_tunnel = syncer and syncer.is_active and place != HERE and not self.watcher.blobs
                 tunnel_wait_s = 2 * CONNECT_S if is_tunnel else 0
             if not self._connected_to:
-                return Poll({}, run.left.get(on, "its syncer isn't there"))
+                return Poll({}, run.failed_places.get(place, "its syncer isn't there"))
             if syncer and not syncer.is_active and self.watcher.blobs is None:
-                read_saved_status(self.watcher, run.places[on], self._stack)
+                read_saved_status(self.watcher, run.places[place], self._stack)
             poll = self.watcher.poll()
             # A new SSH tunnel takes a moment to open.
             while not poll.answers and poll.silent_s < tunnel_wait_s:
@@ -111,15 +111,15 @@ class Overview:
 
 def overview_of(folder: RunFolder) -> Overview:
     """Poll the run in `folder` once, and sum it up."""
-    if not folder.places.exists():
+    if not folder.places_file.exists():
         return _overview_of_manual_run(folder)
     with monitoring(folder) as monitor:
         status, run = monitor.poll().status, monitor.run
     running = [name for name, state in run.states().items() if state.is_active]
     state = status["health"]["state"]
-    if state == UNKNOWN and not (running or run.left):
+    if state == UNKNOWN and not (running or run.failed_places):
         state = "off"
-    return Overview(run.name, folder.root, state, status, running, run.left)
+    return Overview(run.name, folder.root, state, status, running, run.failed_places)
 
 
 def _overview_of_manual_run(folder: RunFolder) -> Overview:

@@ -11,7 +11,7 @@ A site reaches the syncer through the run's *store* (a bucket or shared folder),
 Otherwise it uses the address in [syncer], or else whatever the syncer's engine offers, such as an
 SSH tunnel.
 
-A *place* (`on` in the code) is a machine or cluster, such as "ssh://me@box", and an *engine*
+A *place* (`on` in the run file) is a machine or cluster, such as "ssh://me@box", and an *engine*
 accesses it. `Places`, `in_parallel` and `naming_errors` help the whole launcher to call engines.
 """
 
@@ -61,10 +61,10 @@ class Places:
         self._run, self._folder = run, folder
         self._engines: dict[str, Engine] = {}
 
-    def __getitem__(self, on: str) -> Engine:
-        if on not in self._engines:
-            self._engines[on] = engine_at(on, self._run, self._folder)
-        return self._engines[on]
+    def __getitem__(self, place: str) -> Engine:
+        if place not in self._engines:
+            self._engines[place] = engine_at(place, self._run, self._folder)
+        return self._engines[place]
 
     def close(self) -> None:
         """Close the connections of all engines."""
@@ -80,12 +80,12 @@ def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 
 @contextmanager
-def naming_errors(names: str, on: str) -> Iterator[None]:
+def naming_errors(names: str, place: str) -> Iterator[None]:
     """Add the parts' names and their place to any EngineError that is raised in this context."""
     try:
         yield
     except EngineError as error:
-        raise PartError(names, on, error) from error
+        raise PartError(names, place, error) from error
 
 
 def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
@@ -97,28 +97,28 @@ def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
     return hosts
 
 
-def _host_site(on: str, file: SitesFile, places: Places) -> SiteTable | None:
-    """The site whose environment a syncer at the place `on` shares, if there is one."""
+def _host_site(place: str, file: SitesFile, places: Places) -> SiteTable | None:
+    """The site whose environment a syncer at `place` shares, if there is one."""
     hosts = syncer_candidates(file, places)
-    return next((site for site in hosts if places[site.on].syncer_on == on), None)
+    return next((site for site in hosts if places[site.on].syncer_on == place), None)
 
 
-def syncer_table(file: SitesFile, places: Places, on: str) -> SiteTable:
-    """The run file's [syncer] table, completed for the place `on`.
+def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
+    """The run file's [syncer] table, completed for `place`.
 
     Raises SettingsError if the run has no store, and the syncer's disk might not last.
     """
-    table, host = replace(file.syncer, on=on), _host_site(on, file, places)
+    table, host = replace(file.syncer, on=place), _host_site(place, file, places)
     if host:
         # The syncer uses that site's environment, unless [syncer] has settings of its own.
         setup = host.setup if table.setup == file.launch.setup else table.setup
         image = host.image if table.image == file.launch.image else table.image
         table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
-        table = replace(table, spot=table.spot or (host.spot and places[on].is_always_paid))
-        table = replace(table, options=table.options or places[on].syncer_options(host.options))
-    if not file.launch.at and (table.spot or not places[on].has_lasting_disk):
+        table = replace(table, spot=table.spot or (host.spot and places[place].is_always_paid))
+        table = replace(table, options=table.options or places[place].syncer_options(host.options))
+    if not file.launch.at and (table.spot or not places[place].has_lasting_disk):
         raise SettingsError(
-            f"the syncer ({on}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
+            f"the syncer ({place}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
             "or set [syncer] on to a machine that stays"
         )
     return table

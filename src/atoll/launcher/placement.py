@@ -1,9 +1,9 @@
 """Decides where a run's parts go when the user repeats `atoll up` with other machines.
 
-A *part* is the syncer or a site, and its *place* (`on` in the code) is a machine or cluster, such
-as "ssh://me@box". The command names the places that the user has now. A place that the run used
-before, but that the command no longer names, is *left off*. `PlaceSurvey` polls all these places,
-and draws these conclusions:
+A *part* is the syncer or a site, and its *place* (`on` in the run file) is a machine or cluster,
+such as "ssh://me@box". The command names the places that the user has now. A place that the run
+used before, but that the command no longer names, is *left off*. `PlaceSurvey` polls all these
+places, and draws these conclusions:
 
     a place that    and                    so
     is named        doesn't answer         nothing is given up: the name may have a typo
@@ -57,23 +57,25 @@ class LeftOff(msgspec.Struct, frozen=True):
 class Placement(NamedTuple):
     """The place chosen for the syncer."""
 
-    on: str
+    place: str
     why_lost: str = ""
     """Why the run's log is unavailable, so that the run needs a rescue; empty if it is fine."""
 
 
 def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
     """The name and the place of each part that `atoll up` may have started."""
-    if not folder.places.exists():
+    if not folder.places_file.exists():
         return []
-    return [(name, on) for name, on in json.loads(folder.places.read_text(encoding="utf-8"))]
+    return [
+        (name, place) for name, place in json.loads(folder.places_file.read_text(encoding="utf-8"))
+    ]
 
 
 def left_off_in(folder: RunFolder) -> list[LeftOff]:
     """The left-off parts that the run's folder remembers."""
-    if not folder.left_off.exists():
+    if not folder.left_off_file.exists():
         return []
-    return msgspec.json.decode(folder.left_off.read_bytes(), type=list[LeftOff])
+    return msgspec.json.decode(folder.left_off_file.read_bytes(), type=list[LeftOff])
 
 
 def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
@@ -83,7 +85,7 @@ def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
     list files.
     """
     folder = engine.folder
-    if not folder.has_run.exists():
+    if not folder.syncer_ran_flag.exists():
         return False
     if engine.on == HERE:
         return not has_begun(folder.blobs())
@@ -96,7 +98,7 @@ def has_lost_log(engine: Engine, has_syncer_part: bool) -> bool:
 class PlaceSurvey:
     """Polls places for a run's parts, and compares the answers with the run's records.
 
-    Each place is polled only once, unless `ask_again` is called.
+    Each place is polled only once, unless `refresh_found` is called.
     """
 
     def __init__(self, places: Places, folder: RunFolder) -> None:
@@ -104,48 +106,53 @@ class PlaceSurvey:
         self.recorded, self.left_off = recorded_places(folder), left_off_in(folder)
         self.found: dict[str, dict[str, PartState]] = {}
         """For each place that has answered, the state of each part there, by name."""
-        self.silent: dict[str, EngineError] = {}
+        self.unreachable: dict[str, EngineError] = {}
         """The error of each place that didn't answer."""
 
-    def ask(self, places: Iterable[str]) -> None:
+    def poll_once(self, places: Iterable[str]) -> None:
         """Poll those of these places that haven't been polled yet.
 
         This is done in parallel, because a machine that is gone takes seconds to time out.
         """
 
-        def ask_one(on: str) -> None:
+        def poll_one(place: str) -> None:
             try:
-                self.found[on] = self._places[on].states()
+                self.found[place] = self._places[place].states()
             except EngineError as error:
-                self.silent[on] = error
+                self.unreachable[place] = error
 
         in_parallel(
-            ask_one, [on for on in dict.fromkeys(places) if on not in self.found | self.silent]
+            poll_one,
+            [
+                place
+                for place in dict.fromkeys(places)
+                if place not in self.found | self.unreachable
+            ],
         )
 
-    def ask_all(self, file: SitesFile) -> None:
+    def poll_named_and_earlier(self, file: SitesFile) -> None:
         """Poll the run file's places, and those where the run may still have parts."""
         earlier = [part.on for part in self.left_off if not part.is_removed]
-        self.ask([*self.named_in(file), *(on for _, on in self.recorded), *earlier])
+        self.poll_once([*self.named_in(file), *(place for _, place in self.recorded), *earlier])
 
-    def ask_again(self) -> None:
+    def refresh_found(self) -> None:
         """Poll the places that have answered once more, after their parts have changed."""
         places, self.found = list(self.found), {}
-        self.ask(places)
+        self.poll_once(places)
 
-    def own_part(self, name: str, on: str) -> PartState | None:
+    def own_part(self, name: str, place: str) -> PartState | None:
         """A part's state at a place, if the part was found there and belongs to this run."""
-        state = self.found.get(on, {}).get(name)
+        state = self.found.get(place, {}).get(name)
         is_own = state is not None and state.stamp.partition("-")[0] in self._folder.run_ids
         return state if is_own else None
 
     def _has_moved(self, name: str, old: str, new: str) -> bool:
         """Whether the part `name` is now at `new`: the machine or its disk has a new address."""
-        self.ask([new])
+        self.poll_once([new])
         now = self.own_part(name, new)
         if now is None:
             return False
-        self.ask([old])
+        self.poll_once([old])
         before = self.own_part(name, old)
         return now.is_active or before is None or not before.is_active
 
@@ -158,37 +165,39 @@ class PlaceSurvey:
         """
         earlier = [*self.recorded, *((part.name, part.on) for part in reversed(self.left_off))]
         unclaimed: dict[str, str] = {}
-        for name, on in earlier:
+        for name, place in earlier:
             if name != SYNCER:
-                unclaimed.setdefault(name, on)
+                unclaimed.setdefault(name, place)
         taken, last_args = {SYNCER, *unclaimed}, self._last_args()
         # In this order, a site inherits the name of an earlier site with the same place and
         # arguments, with the same place, or on the same machine at another address.
         rules: list[Callable[[str, str, str], bool]] = [
-            lambda name, on, args: unclaimed[name] == on and last_args.get(name) == args,
-            lambda name, on, _: unclaimed[name] == on,
-            lambda name, on, _: self._is_new(on) and self._has_moved(name, unclaimed[name], on),
+            lambda name, place, args: unclaimed[name] == place and last_args.get(name) == args,
+            lambda name, place, _: unclaimed[name] == place,
+            lambda name, place, _: (
+                self._is_new(place) and self._has_moved(name, unclaimed[name], place)
+            ),
         ]
         names: dict[int, str] = {}
         for fits in rules:
-            for number, (on, args) in enumerate(sites):
+            for number, (place, args) in enumerate(sites):
                 if number not in names:
-                    found = next((name for name in unclaimed if fits(name, on, args)), None)
+                    found = next((name for name in unclaimed if fits(name, place, args)), None)
                     if found is not None:
                         names[number] = found
                         del unclaimed[found]
         # The others are named after their places: box, box-2, and so on.
-        for number, (on, _) in enumerate(sites):
+        for number, (place, _) in enumerate(sites):
             if number not in names:
                 numbered = (
-                    _name_for_place(on) + (f"-{nth}" if nth > 1 else "") for nth in count(1)
+                    _name_for_place(place) + (f"-{nth}" if nth > 1 else "") for nth in count(1)
                 )
                 names[number] = next(name for name in numbered if name not in taken)
                 taken.add(names[number])
         return [names[number] for number in range(len(sites))]
 
-    def _is_new(self, on: str) -> bool:
-        return all(on != known for _, known in self.recorded)
+    def _is_new(self, place: str) -> bool:
+        return all(place != known for _, known in self.recorded)
 
     def _last_args(self) -> dict[str, str]:
         """Each site's own arguments in the last run file. They distinguish sites at one place."""
@@ -205,8 +214,8 @@ class PlaceSurvey:
     def place_syncer(self, file: SitesFile) -> Placement:
         """Choose the syncer's place, and find out whether the run's log is lost.
 
-        Call `ask_all` first. Raises SettingsError if the run file would move the syncer away from
-        the log.
+        Call `poll_named_and_earlier` first. Raises SettingsError if the run file would move the
+        syncer away from the log.
         """
         old, chosen = dict(self.recorded).get(SYNCER, ""), file.syncer.on
         named = self.named_in(file)
@@ -215,13 +224,13 @@ class PlaceSurvey:
         folder = self._folder
         if not old and folder.resolved.exists() and has_begun(folder.blobs()):
             old = HERE  # the syncer was started manually
-        may_have_log = old and (folder.has_run.exists() or old in (*named, *self.found))
+        may_have_log = old and (folder.syncer_ran_flag.exists() or old in (*named, *self.found))
         if not may_have_log:
             return Placement(chosen or self._best_host(file))
         if old not in named:  # the same machine may be named with a new address
-            moved = (on for on in named if self._has_moved(SYNCER, old, on))
+            moved = (place for place in named if self._has_moved(SYNCER, old, place))
             old = next(moved, old)
-        if old in self.silent and old not in named:
+        if old in self.unreachable and old not in named:
             why = f"the syncer's machine, {old}, doesn't answer"
             return Placement(chosen or self._best_host(file), why)
         if old in self.found and has_lost_log(self._places[old], SYNCER in self.found[old]):
@@ -236,68 +245,79 @@ class PlaceSurvey:
     def named_in(self, file: SitesFile) -> list[str]:
         """The places in a run file, and for each the place where a syncer beside it would run."""
         places = [table.on for table in (file.syncer, *file.sites) if table.on]
-        return [*dict.fromkeys([*places, *(self._places[on].syncer_on for on in places)])]
+        return [*dict.fromkeys([*places, *(self._places[place].syncer_on for place in places)])]
 
     def _best_host(self, file: SitesFile) -> str:
         """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
         hosts = [self._places[site.on].syncer_on for site in syncer_candidates(file, self._places)]
-        hosts = [on for on in dict.fromkeys(hosts) if on in self.found] or hosts
-        with_ssh = [on for on in hosts if on in self.found and self._places[on].takes_tunnels]
+        hosts = [place for place in dict.fromkeys(hosts) if place in self.found] or hosts
+        with_ssh = [
+            place for place in hosts if place in self.found and self._places[place].takes_tunnels
+        ]
         if file.launch.at or len(with_ssh) < 2:
             return hosts[0]
-        sites = [self._places[on] for on in {site.on for site in file.sites} if on in self.found]
+        sites = [
+            self._places[place] for place in {site.on for site in file.sites} if place in self.found
+        ]
         num_reached: dict[str, int] = {}
-        for on in with_ssh:
-            num_reached[on] = sum(in_parallel(self._places[on].is_reached_by, sites))
-            if num_reached[on] == len(sites):
+        for place in with_ssh:
+            num_reached[place] = sum(in_parallel(self._places[place].is_reached_by, sites))
+            if num_reached[place] == len(sites):
                 break
         return max(num_reached, key=num_reached.__getitem__)
 
     # ------------------------------------------------------------ what is left off
 
-    def give_up_silent(self, file: SitesFile) -> None:
+    def record_gone_as_left_off(self, file: SitesFile) -> None:
         """Record as left off the parts whose places didn't answer and aren't in `file`.
 
         From then on, no command fails because these places don't answer.
         """
         named = self.named_in(file)
-        gone = [(name, on) for name, on in self.recorded if on in self.silent and on not in named]
-        self._save_left_off([*self.left_off, *(LeftOff(name, on) for name, on in gone)])
+        gone = [
+            (name, place)
+            for name, place in self.recorded
+            if place in self.unreachable and place not in named
+        ]
+        self._save_left_off([*self.left_off, *(LeftOff(name, place) for name, place in gone)])
 
-    def record(self, parts: Collection[tuple[str, str]]) -> list[tuple[str, str]]:
+    def save_parts(self, parts: Collection[tuple[str, str]]) -> list[tuple[str, str]]:
         """Save `parts` (names and places) as the run's parts, and the previous others as left off.
 
         Returns the newly left-off parts whose places didn't answer.
         """
         new_places = dict(parts)
 
-        def has_new_address(name: str, on: str) -> bool:
-            return on in self.silent and self.own_part(name, new_places.get(name, "")) is not None
+        def has_new_address(name: str, place: str) -> bool:
+            return (
+                place in self.unreachable
+                and self.own_part(name, new_places.get(name, "")) is not None
+            )
 
         dropped = [
-            (name, on)
-            for name, on in self.recorded
-            if (name, on) not in parts and not has_new_address(name, on)
+            (name, place)
+            for name, place in self.recorded
+            if (name, place) not in parts and not has_new_address(name, place)
         ]
         older = [part for part in self.left_off if (part.name, part.on) not in (*parts, *dropped)]
-        left_off = [*older, *(LeftOff(name, on) for name, on in dropped)]
+        left_off = [*older, *(LeftOff(name, place) for name, place in dropped)]
         self._save_left_off([self._at_current_place(part, parts) for part in left_off])
         self.recorded = list(parts)
-        write_whole(self._folder.places, json.dumps(self.recorded))
-        return [(name, on) for name, on in dropped if on in self.silent]
+        write_whole(self._folder.places_file, json.dumps(self.recorded))
+        return [(name, place) for name, place in dropped if place in self.unreachable]
 
     def _at_current_place(self, part: LeftOff, parts: Collection[tuple[str, str]]) -> LeftOff:
         """Update a left-off part's place, if its machine has come back at another address."""
-        if part.on in self.silent and not part.is_removed:
-            for on in self.found:
-                if self.own_part(part.name, on) and (part.name, on) not in parts:
-                    return LeftOff(part.name, on)
+        if part.on in self.unreachable and not part.is_removed:
+            for place in self.found:
+                if self.own_part(part.name, place) and (part.name, place) not in parts:
+                    return LeftOff(part.name, place)
         return part
 
     def _save_left_off(self, parts: list[LeftOff]) -> None:
         self.left_off = list(dict.fromkeys(parts))
-        if parts or self._folder.left_off.exists():
-            write_whole(self._folder.left_off, msgspec.json.encode(self.left_off).decode())
+        if parts or self._folder.left_off_file.exists():
+            write_whole(self._folder.left_off_file, msgspec.json.encode(self.left_off).decode())
 
     def unremoved(self) -> list[LeftOff]:
         """The parts that were left off, and may still be at their places."""

@@ -90,13 +90,13 @@ class Preparation:
         """
         request, folder = self._request, self._folder
         if folder.run_id in folder.earlier_ids:  # a rescue was interrupted: finish it
-            folder.give_up_id()
+            folder.reset_for_new_id()
         request.check_folder()
         yield "checking the sites"
         self._survey = survey = PlaceSurvey(self._places, folder)
-        survey.ask_all(request.file)
-        on, why_lost = survey.place_syncer(request.file)
-        self._make_and_check(on)
+        survey.poll_named_and_earlier(request.file)
+        place, why_lost = survey.place_syncer(request.file)
+        self._make_and_check(place)
         # A new run goes on to set up the other machines, to report all problems at once.
         if not self._core.is_new or SYNCER not in self._core.parts:
             self._raise_problems()
@@ -104,19 +104,19 @@ class Preparation:
             if not request.may_lose_log:
                 raise LogLostError(why_lost, self._core.states)
             yield f"{why_lost}: fetching a site's copy of the model"
-            survey.give_up_silent(request.file)
+            survey.record_gone_as_left_off(request.file)
             rescue(self._run, folder, partial(self._say, ""))
-            survey.ask_again()
-            self._make_and_check(on)
+            survey.refresh_found()
+            self._make_and_check(place)
             self._raise_problems()
-        self._announce(on)
+        self._announce(place)
 
-    def _make_and_check(self, syncer_on: str) -> None:
+    def _make_and_check(self, syncer_place: str) -> None:
         """Build the parts and hand them to the core, without those whose places fail the check."""
         request, core = self._request, self._core
-        self._settings, parts = request.settings_and_parts(self._places, syncer_on)
-        if self._is_left_off(syncer_on):
-            parts[0] = with_earlier_setup(parts[0], self._places[syncer_on])
+        self._settings, parts = request.settings_and_parts(self._places, syncer_place)
+        if self._is_left_off(syncer_place):
+            parts[0] = with_earlier_setup(parts[0], self._places[syncer_place])
         revoked, secrets = request.revoked_sites(), read_secrets(request.file)
         digest = request.experiment.digest if request.experiment else ""
         for part in parts:
@@ -128,32 +128,32 @@ class Preparation:
         for name in revoked:
             self._say(name, f"is revoked, and left out. To take it back, add --reinvite {name}")
         places = dict.fromkeys(part.table.on for part in core.parts.values())
-        self._survey.ask(places)
+        self._survey.poll_once(places)
         failed = self._collecting_problems(self._check_place, places)
         core.drop_parts([name for name, part in core.parts.items() if part.table.on in failed])
 
-    def _is_left_off(self, on: str) -> bool:
-        """Whether `on` is a remote place that the run file no longer names."""
-        return on not in (HERE, *self._survey.named_in(self._request.file))
+    def _is_left_off(self, place: str) -> bool:
+        """Whether `place` is a remote place that the run file no longer names."""
+        return place not in (HERE, *self._survey.named_in(self._request.file))
 
-    def _check_place(self, on: str) -> None:
+    def _check_place(self, place: str) -> None:
         """Check that a place can run its parts, and tell the core what already runs there."""
         core, survey = self._core, self._survey
-        parts = [part for part in core.parts.values() if part.table.on == on]
-        with naming_errors(_names([part for part in parts if not part.is_syncer] or parts), on):
-            if on in survey.silent:
-                raise survey.silent[on]
-            core.put_parts(self._places[on].check(parts))
-            found = survey.found[on]
+        parts = [part for part in core.parts.values() if part.table.on == place]
+        with naming_errors(_names([part for part in parts if not part.is_syncer] or parts), place):
+            if place in survey.unreachable:
+                raise survey.unreachable[place]
+            core.put_parts(self._places[place].check(parts))
+            found = survey.found[place]
             if any(state.is_of_other_run(self._folder.run_ids) for state in found.values()):
                 raise EngineError(
                     f"a run named {self._run!r} is already up there, but its folder isn't "
                     f"{self._folder.root}: pass that with --dir, use another name, or end that run "
-                    f"with `atoll down {self._run} --site {on}`"
+                    f"with `atoll down {self._run} --site {place}`"
                 )
         core.note_states({part.name: found[part.name] for part in parts if part.name in found})
 
-    def _announce(self, syncer_on: str) -> None:
+    def _announce(self, syncer_place: str) -> None:
         """Show the command with its placeholders filled in, failed places, and a move of the
         syncer.
         """
@@ -165,30 +165,38 @@ class Preparation:
         if self._problems:
             names = ", ".join(error.names for error in self._problems)
             self._say(names, "can't start. The other machines are checked too, before we say why")
-        before = dict(self._survey.recorded).get(SYNCER, syncer_on)
-        if before != syncer_on:
-            self._say(SYNCER, f"moves from {before} to {syncer_on}")
-        elif self._is_left_off(syncer_on):
-            self._say(SYNCER, f"stays on {syncer_on}, which has the run's model: keep that machine")
+        before = dict(self._survey.recorded).get(SYNCER, syncer_place)
+        if before != syncer_place:
+            self._say(SYNCER, f"moves from {before} to {syncer_place}")
+        elif self._is_left_off(syncer_place):
+            self._say(
+                SYNCER, f"stays on {syncer_place}, which has the run's model: keep that machine"
+            )
 
     def write_folder(self) -> None:
         """Bring the run's folder on this machine up to date, and give the parts their keys."""
         core, survey, parts = self._core, self._survey, list(self._core.parts.values())
-        syncer_on, routes = parts[0].table.on, routes_to_syncer(parts, self._places)
+        syncer_place, routes = parts[0].table.on, routes_to_syncer(parts, self._places)
         self._packed_folder = self._pack_folder() if core.has_remote_parts else None
         self._request.write_folder(self._settings, parts[0], core.has_remote_parts)
         places = tuple(dict.fromkeys(part.table.on for part in parts))
-        self._have_places_changed = {*places} != {on for _, on in survey.recorded}
-        for name, on in survey.record([(part.name, part.table.on) for part in parts]):
+        self._have_places_changed = {*places} != {place for _, place in survey.recorded}
+        for name, place in survey.save_parts([(part.name, part.table.on) for part in parts]):
             if name != SYNCER:
-                self._say(name, f"is left off, and {on} doesn't answer: the run goes on without it")
+                self._say(
+                    name, f"is left off, and {place} doesn't answer: the run goes on without it"
+                )
         parts[0] = replace(parts[0], places=places)
-        parts = with_keys(parts, routes, self._places[syncer_on])
+        parts = with_keys(parts, routes, self._places[syncer_place])
         core.put_parts(map(self._request.adapt, parts))
         relay = saved_relay(self._folder)
         if relay is not None:
             self._use_relay(
-                [on for on in relay.places if on in places and relay.syncer_on == syncer_on]
+                [
+                    place
+                    for place in relay.places
+                    if place in places and relay.syncer_on == syncer_place
+                ]
             )
 
     def _pack_folder(self) -> bytes:
@@ -242,7 +250,7 @@ class Preparation:
         """
         output = OutputFolder(self._run, self._folder.run_ids[0], partial(self._say, ""))
         for part in self._survey.unremoved():
-            if part.on in self._survey.silent:
+            if part.on in self._survey.unreachable:
                 continue
             yield f"removing {part.name} from {part.on}"
             try:

@@ -85,22 +85,22 @@ class LaunchRequest:
         """The scripts or job descriptions that would be submitted. This contacts no machine."""
         places = Places(self.file.name, self.folder)
         first = places[syncer_candidates(self.file, places)[0].on].syncer_on
-        on = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, first)
+        place = self.file.syncer.on or dict(recorded_places(self.folder)).get(SYNCER, first)
         return "\n".join(
             f"# ======== {part.name} on {part.table.on}\n{places[part.table.on].render(part)}"
-            for part in self.settings_and_parts(places, on)[1]
+            for part in self.settings_and_parts(places, place)[1]
         )
 
     def settings_and_parts(
-        self, places: Places, syncer_on: str
+        self, places: Places, syncer_place: str
     ) -> tuple[SyncerSettings, list[Part]]:
-        """The run's settings, and its parts without keys, for a syncer at the place `syncer_on`.
+        """The run's settings, and its parts without keys, for a syncer at the place `syncer_place`.
 
         Raises SettingsError if the run file can't work at its places.
         """
         file, folder = self.file, self.folder
         saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
-        syncer = syncer_table(file, places, syncer_on)
+        syncer = syncer_table(file, places, syncer_place)
         port = parse_address(syncer.address).port if syncer.address else free_port()
         prices = prices_of(file, places)
         run = file.run_file(saved.protocol.M if saved else 0, **prices)
@@ -157,7 +157,7 @@ class LaunchRequest:
         if invite.store != self.store:
             place = invite.store or "the folder of its syncer"
             raise SettingsError(f"the run's log is in {place}, and can't move: restore [launch] at")
-        if not self.folder.places.exists():
+        if not self.folder.places_file.exists():
             self._check_prepared_by_hand(invite)
 
     def _check_prepared_by_hand(self, invite: Invite) -> None:
@@ -201,8 +201,8 @@ class LaunchRequest:
             folder.begin(run)
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
-        folder.places.parent.mkdir(exist_ok=True)
-        delete_file(folder.was_fetched)
+        folder.places_file.parent.mkdir(exist_ok=True)
+        delete_file(folder.fetched_flag)
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)
         if folder.root.parent == RUNS:

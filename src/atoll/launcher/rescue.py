@@ -89,4 +89,4 @@ def rescue(name: str, folder: RunFolder, say: Callable[[str], None]) -> None:
     if heard.account.at:
         write_whole(folder.earlier_account, msgspec.json.encode(heard.account).decode())
     end_relay(folder)
-    folder.give_up_id()
+    folder.reset_for_new_id()

@@ -5,8 +5,8 @@ run.
     start     the syncer; then the sites, once they are known to reach it
     follow    poll the run and report on it, until no site remains
 
-A *part* is the syncer or a site. Its *place* (`on` in the code) is a machine or cluster, which is
-accessed through an *engine*. `Launch` does the I/O, while `LaunchCore` (`core.py`) decides which
+A *part* is the syncer or a site. Its *place* (`on` in the run file) is a machine or cluster, which
+is accessed through an *engine*. `Launch` does the I/O, while `LaunchCore` (`core.py`) decides which
 parts to start and how to react to each poll. `cli/up.py` displays the progress that it yields.
 
 Repeating the command is safe: parts that already run as requested are left alone. If a new part
@@ -145,7 +145,7 @@ class Launch:
         yield from map(self._set_doing, preparation.make_parts())
         preparation.write_folder()
         self._tie_local_parts()
-        due, syncer = core.due(), core.parts[SYNCER]
+        due, syncer = core.parts_to_start(), core.parts[SYNCER]
         if syncer not in due and core.has_ended:
             core.skip_start()
             self.was_over = True
@@ -167,7 +167,9 @@ class Launch:
                 self._engine(SYNCER).stop(SYNCER)
             return
         # Only now do we know whether the run is suspended, and needs the sites that have finished.
-        if core.is_suspended and (finished := [part for part in core.due() if part not in due]):
+        if core.is_suspended and (
+            finished := [part for part in core.parts_to_start() if part not in due]
+        ):
             yield from map(self._set_doing, preparation.prepare(finished))
             due += finished
         yield from self._start_sites([part for part in due if part is not syncer])
@@ -184,7 +186,7 @@ class Launch:
         self._list_sites(self._watcher, starts_sites=bool(sites))
         # Only after `_list_sites`, because a new site may have the data of a removed site.
         self._revoke_removed_sites(invite)
-        sites = self._preparation.connect(self.core.needed(sites))
+        sites = self._preparation.connect(self.core.without_finished_sites(sites))
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
@@ -277,7 +279,7 @@ class Launch:
                 f"syncer ({engine.on}): another run's syncer answers at its port, "
                 f"{syncer.port}: end that run{other_fix}"
             ) from error
-        self.folder.has_run.touch()
+        self.folder.syncer_ran_flag.touch()
         self.dashboard = "" if self.core.has_ended else dashboard_address(invite)
         if self.dashboard:
             # With TLS the address contains a credential, which mustn't end up in a log.
@@ -381,9 +383,11 @@ class Launch:
                 self._carry_out(action)
             progress.status = core.status
             started = () if stage == "syncer" else core.sites
-            progress.parts = {name: _describe_state(core.answering.get(name)) for name in started}
+            progress.parts = {
+                name: _describe_state(core.reachable_states.get(name)) for name in started
+            }
             progress.running = sum(site.phase == "running" for site in core.sites.values())
-            for name in progress.last_lines.keys() - core.starting.keys():
+            for name in progress.last_lines.keys() - core.awaited_sites.keys():
                 del progress.last_lines[name]
             yield progress
             if core.stage != stage:
@@ -395,8 +399,8 @@ class Launch:
         poll = self._poll_syncer()
         pauses_s = {self._engine(name).on: self._engine(name).poll_s for name in self.core.parts}
         survey = PlaceSurvey(self.places, self.folder)
-        survey.ask(self.core.places_to_ask(time.monotonic(), pauses_s))
-        errors = {on: str(error) for on, error in survey.silent.items()}
+        survey.poll_once(self.core.places_to_poll(time.monotonic(), pauses_s))
+        errors = {place: str(error) for place, error in survey.unreachable.items()}
         return Observation(
             time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s
         )

@@ -125,12 +125,12 @@ class RunFolder:
         return self.root / "keys" / "tunnel"
 
     @property
-    def places(self) -> Path:
+    def places_file(self) -> Path:
         """The file that records where `atoll up` has started the syncer and each site."""
         return self.root / "up" / "places.json"
 
     @property
-    def left_off(self) -> Path:
+    def left_off_file(self) -> Path:
         """The file that records the machines of parts that are no longer in the run."""
         return self.root / "up" / "left-off.json"
 
@@ -145,7 +145,7 @@ class RunFolder:
         return self.root / "up" / "relay.lock"
 
     @property
-    def has_run(self) -> Path:
+    def syncer_ran_flag(self) -> Path:
         """A file that exists once `atoll up` has seen the syncer answer."""
         return self.root / "up" / "has-run"
 
@@ -177,7 +177,7 @@ class RunFolder:
         return self.root / "up" / "earlier-account.json"
 
     @property
-    def was_fetched(self) -> Path:
+    def fetched_flag(self) -> Path:
         """A file that exists once `atoll down` has fetched the model, so the syncer may be gone."""
         return self.root / "up" / "was-fetched"
 
@@ -200,7 +200,7 @@ class RunFolder:
         """All IDs that the run has had, the oldest first."""
         return [*self.earlier_ids, *filter(None, [self.run_id])]
 
-    def give_up_id(self) -> None:
+    def reset_for_new_id(self) -> None:
         """Delete the run's keys and settings, so that `admit` can give the run a new ID.
 
         The ID is first added to `earlier_ids`. If the current ID is found there, this call was
