@@ -116,7 +116,7 @@ def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
         table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
         table = replace(table, spot=table.spot or (host.spot and places[place].is_always_paid))
         table = replace(table, options=table.options or places[place].syncer_options(host.options))
-    if not file.launch.at and (table.spot or not places[place].has_lasting_disk):
+    if not file.launch.at and (table.spot or not places[place].can_keep_run_log):
         raise SettingsError(
             f"the syncer ({place}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
             "or set [syncer] on to a machine that stays"

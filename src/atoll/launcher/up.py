@@ -260,7 +260,7 @@ class Launch:
         self.core.note_started(part)
         if engine.on != HERE:
             self.say(part.name, f"is starting on {engine.on}")
-        if engine.loses_files and not part.is_syncer:
+        if engine.loses_site_files and not part.is_syncer:
             self.say(part.name, LOSES_FILES)
 
     def _await_syncer(self) -> Iterator[Progress]:

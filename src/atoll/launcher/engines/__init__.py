@@ -55,9 +55,9 @@ class Engine(ABC):
     """The minimum time between two calls of `states`, so that a shared cluster isn't burdened."""
     is_always_paid: ClassVar[bool] = False
     """Whether the machines cost money even while no part runs on them."""
-    loses_files: ClassVar[bool] = True
+    loses_site_files: ClassVar[bool] = True
     """Whether the files that a site writes in its working folder are lost when the site ends."""
-    has_lasting_disk: ClassVar[bool] = True
+    can_keep_run_log: ClassVar[bool] = True
     """Whether a syncer can keep the run's log on a disk here, and find it after a restart."""
     sees_folders: ClassVar[bool] = True
     """Whether the machines can mount a folder that other places also see."""
@@ -108,10 +108,10 @@ class Engine(ABC):
 
     def states(self) -> dict[str, PartState]:
         """The state of each part here whose run has this name, even if it is only prepared."""
-        return checked_states(self.unchecked_states())
+        return checked_states(self.fetch_raw_states())
 
     @abstractmethod
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         """The parts' states as the place reports them. `states` validates these."""
 
     @abstractmethod
@@ -141,10 +141,10 @@ class Engine(ABC):
 
     def read_syncer(self) -> Part | None:
         """The syncer's `Part` as it was prepared here; None if it can't be read back."""
-        raw = self.unchecked_syncer()
+        raw = self.fetch_syncer_json()
         return syncer_in(raw, self.run) if raw else None
 
-    def unchecked_syncer(self) -> bytes | None:
+    def fetch_syncer_json(self) -> bytes | None:
         """The contents of the syncer's `part.json`, if any. `read_syncer` validates them."""
         return None
 

@@ -46,7 +46,7 @@ class Here(Engine):
     poll_s = 0.0
     is_always_paid = True
     divides_gpus = True
-    loses_files = False
+    loses_site_files = False
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
         super().__init__(on, run, folder)
@@ -122,7 +122,7 @@ class Here(Engine):
         }
         return {**defaults, **os.environ, **overrides}
 
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         found = {}
         for script in self._parts_folder.glob(f"*/{SCRIPT}"):
             home = script.parent
@@ -182,7 +182,7 @@ class Here(Engine):
         delete_own(self._parts_folder / name, IN_PART)
         return []  # `RunFolder.delete` reports other files
 
-    def unchecked_syncer(self) -> bytes | None:
+    def fetch_syncer_json(self) -> bytes | None:
         return _text_or_empty(self._parts_folder / SYNCER / PART).encode()
 
     def route_to_syncer(self, port: int, site: Engine) -> Address:

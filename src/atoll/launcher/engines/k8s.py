@@ -63,7 +63,7 @@ class Kubernetes(Engine):
         if done.returncode:
             raise EngineError(
                 f"`kubectl {words[0]}` failed ({last_line(done.stderr)}): check the context, the "
-                "namespace, and your rights offered"
+                "namespace, and your rights there"
             )
         return done.stdout
 
@@ -227,7 +227,7 @@ class Kubernetes(Engine):
     def start(self, part: Part) -> None:
         self._apply([self._job(part)])
 
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         items = self._get("services,jobs,pods", f"--selector=atoll/run={label_of(self.run)}")
         found = {}
         for owner in items:  # Services come first, so a part's Job replaces its Service
@@ -277,7 +277,7 @@ class Kubernetes(Engine):
 
     # ------------------------------------------------------------ hosting the syncer
 
-    def unchecked_syncer(self) -> bytes | None:
+    def fetch_syncer_json(self) -> bytes | None:
         text = self._call(
             "get", "secret", self._name(SYNCER), "--ignore-not-found", "--output=json"
         )

@@ -163,7 +163,7 @@ class Ray(Engine):
     def start(self, part: Part) -> None:
         self._ask(part.name, "start", self._bundles(part), part.stamp)
 
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         with self._ray() as ray:
             names = ray.util.list_named_actors()
         found = {}
@@ -201,7 +201,7 @@ class Ray(Engine):
 
     # ------------------------------------------------------------ hosting the syncer
 
-    def unchecked_syncer(self) -> bytes | None:
+    def fetch_syncer_json(self) -> bytes | None:
         raw: bytes | None = self._ask(SYNCER, "read", PART)
         return raw
 

@@ -41,7 +41,7 @@ class Sky(Engine):
     """Runs parts through the `sky` command. `Engine` documents the methods."""
 
     poll_s = 15.0
-    has_lasting_disk = sees_folders = False
+    can_keep_run_log = sees_folders = False
     supported_keys = ("image", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -122,7 +122,7 @@ class Sky(Engine):
         ours.sort(key=lambda job: job["job_id"])
         return {job["job_name"].split(".")[2]: job for job in ours}
 
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         found = {}
         for name, job in self._managed_jobs().items():
             status, stamp = job["status"], job["job_name"].rpartition(".")[2]

@@ -31,7 +31,7 @@ QUEUE_LINE = re.compile(r"(?m)^(\w+)\|([^|\n]*)\|(.*)$")
 class Slurm(ShellEngine):
     """Runs parts in one partition of a Slurm cluster. `Engine` documents the methods."""
 
-    loses_files = has_lasting_disk = False
+    loses_site_files = can_keep_run_log = False
     supported_keys = ("folder", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -68,7 +68,7 @@ class Slurm(ShellEngine):
     def check(self, parts: Sequence[Part]) -> list[Part]:
         for part in parts:
             try:
-                self._first.run("sbatch --test-only", data=self._batch_script(part).encode())
+                self._first_shell.run("sbatch --test-only", data=self._batch_script(part).encode())
             except EngineError as error:
                 why = "; ".join(error.output.strip().splitlines()) or error
                 raise EngineError(
@@ -83,12 +83,14 @@ class Slurm(ShellEngine):
     def start(self, part: Part) -> None:
         job_name = self._job_name(part.name)
         code = function_call("slurm.sh", "submit_job", job_name, part.stamp, *part.secrets)
-        self._first.run(code, part.name, self._batch_script(part).encode())
+        self._first_shell.run(code, part.name, self._batch_script(part).encode())
 
-    def unchecked_states(self) -> dict[str, PartState]:
-        queue = self._first.run(function_call("slurm.sh", "list_jobs"))
+    def fetch_raw_states(self) -> dict[str, PartState]:
+        queue = self._first_shell.run(function_call("slurm.sh", "list_jobs"))
         # Only the queue knows what is running, so the test for that is the command `false`.
-        found = folders_in(self._first.run(function_call("folders.sh", "list_parts", "false")))
+        found = folders_in(
+            self._first_shell.run(function_call("folders.sh", "list_parts", "false"))
+        )
         for slurm_state, why, job_name in QUEUE_LINE.findall(queue):
             name = job_name.removeprefix(self._job_name(""))
             if name == job_name:  # not a part of this run
@@ -102,4 +104,6 @@ class Slurm(ShellEngine):
         return found
 
     def stop(self, name: str) -> None:
-        self._first.run(function_call("slurm.sh", "cancel_job", self._job_name(name), NOTICE_S))
+        self._first_shell.run(
+            function_call("slurm.sh", "cancel_job", self._job_name(name), NOTICE_S)
+        )

@@ -47,54 +47,56 @@ class ShellEngine(Engine):
 
     def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
         super().__init__(on, run, folder)
-        self._nodes = [Shell(login, run, folder) for login in logins]
-        self._first = self._nodes[0]
+        self._shells = [Shell(login, run, folder) for login in logins]
+        self._first_shell = self._shells[0]
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        for node in self._nodes:
+        for node in self._shells:
             node.prepare(part, work)
 
     def probe(self, part: Part) -> None:
         """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
-        self._first.run('bash "$part/start.sh" probe', part.name, is_slow=True)
+        self._first_shell.run('bash "$part/start.sh" probe', part.name, is_slow=True)
 
     def can_reach(self, tunnel: SshTunnel) -> bool:
         # From this place, a private address may lead to a different machine, so compare host keys.
         routes = [word for route in tunnel.routes for word in route]
-        output = self._first.run(function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes))
+        output = self._first_shell.run(
+            function_call("ssh.sh", "scan_host_keys", CONNECT_S, *routes)
+        )
         has_proxy = output.endswith("proxy\n")  # the scan can't test a route through a proxy
         return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
-        remote = [node for node in self._nodes if node.to]
+        remote = [node for node in self._shells if node.to]
         return [[*SSH, *listening(port), *node.to, wait_for_beats()] for node in remote]
 
     def copy_command(self, folder: str) -> str:
-        *port_option, login = self._first.to or [""]
-        if not login or len(self._nodes) > 1:
+        *port_option, login = self._first_shell.to or [""]
+        if not login or len(self._shells) > 1:
             return ""
         scp_port = ["-P", port_option[1]] if port_option else []
         return join(["scp", "-r", *scp_port, f"{login}:{folder}", "."])
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
-        return "".join(node.run(code, name) for node in reversed(self._nodes))
+        return "".join(node.run(code, name) for node in reversed(self._shells))
 
     def files(self, name: str) -> list[PartFiles]:
-        return [PartFiles(node, name) for node in self._nodes]
+        return [PartFiles(node, name) for node in self._shells]
 
     def remove(self, name: str) -> list[Leftover]:
-        return [left for node in self._nodes for left in node.remove(name)]
+        return [left for node in self._shells for left in node.remove(name)]
 
-    def unchecked_syncer(self) -> bytes | None:
-        return self._first.read(function_call("folders.sh", "print_part_json"), SYNCER)
+    def fetch_syncer_json(self) -> bytes | None:
+        return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)
 
 
 class Ssh(ShellEngine):
     """Runs parts on one machine, or on several as one site. `Engine` documents the methods."""
 
     is_always_paid = True
-    loses_files = False
+    loses_site_files = False
     takes_tunnels = True
     divides_gpus = True
     supported_keys = ("folder",)
@@ -104,33 +106,33 @@ class Ssh(ShellEngine):
         # To `Shell`, an empty login means this machine. "?" makes it report an invalid login.
         super().__init__(on, run, folder, [login or "?" for login in logins])
         self.num_machines = len(logins)
-        self.syncer_on = f"ssh://{self._first.login}"
+        self.syncer_on = f"ssh://{self._first_shell.login}"
         self._comment = f"atoll:{run}"
         """Ends the run's line in `authorized_keys`, so that `remove` can find that line."""
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
-        if any(part.table.nodes != len(self._nodes) for part in parts):
+        if any(part.table.nodes != len(self._shells) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        gpus_of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._nodes]
+        gpus_of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._shells]
         return share_gpus(parts, min(gpus_of_nodes, key=lambda gpus: len(gpus.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)
         if part.public_key:
             line = authorized_line(part.public_key, part.port, self._comment)
-            self._first.run(function_call("ssh.sh", "authorize_key", line))
+            self._first_shell.run(function_call("ssh.sh", "authorize_key", line))
 
     def start(self, part: Part) -> None:
-        master = self._server[0] if len(self._nodes) > 1 else ""
-        for rank, node in enumerate(self._nodes):
+        master = self._server[0] if len(self._shells) > 1 else ""
+        for rank, node in enumerate(self._shells):
             variables = [f"NODE_RANK={rank}", f"MASTER_ADDR={master}"] if master else []
             at_boot = function_call("reboot.sh", "enable_start_at_boot", part.stamp, *variables)
             now = function_call("ssh.sh", "start_part", part.stamp, *variables)
             node.run(at_boot + now, part.name)
 
-    def unchecked_states(self) -> dict[str, PartState]:
+    def fetch_raw_states(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
-        for node in self._nodes:
+        for node in self._shells:
             listing = node.run(function_call("ssh.sh", "list_ssh_parts"))
             for name, state in folders_in(listing).items():
                 # Use the first node's state, unless another node has ended: a site needs them all.
@@ -143,13 +145,13 @@ class Ssh(ShellEngine):
         wait = function_call("ssh.sh", "wait_then_kill_part", STOP_S)
         disable = function_call("reboot.sh", "disable_start_at_boot")
         for code in (tell, wait, disable):  # tell all nodes before waiting for any
-            for node in self._nodes:
+            for node in self._shells:
                 node.run(code, name, is_slow=code is wait)
 
     def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:
             ending = f" {self._comment}$".replace(".", r"\.")
-            self._first.run(function_call("ssh.sh", "revoke_keys", ending))
+            self._first_shell.run(function_call("ssh.sh", "revoke_keys", ending))
         return super().remove(name)
 
     # ------------------------------------------------------------ hosting the syncer
@@ -157,17 +159,17 @@ class Ssh(ShellEngine):
     @cached_property
     def _server(self) -> tuple[str, int]:
         """The first machine's address and SSH port, as that machine sees them."""
-        return server_in(self._first.run('echo "$SSH_CONNECTION"'))
+        return server_in(self._first_shell.run('echo "$SSH_CONNECTION"'))
 
     @cached_property
     def _tunnel(self) -> SshTunnel:
         """How sites can log in to the first machine: the user, the routes and the host keys."""
-        lines = call(["ssh", "-T", "-G", *self._first.to]).stdout.splitlines()
+        lines = call(["ssh", "-T", "-G", *self._first_shell.to]).stdout.splitlines()
         config = dict(line.partition(" ")[::2] for line in lines)
         # A site in the same private network may only know the machine's own address.
         routes = dict.fromkeys([(config["hostname"], int(config["port"])), self._server])
         # The first route may lead through a gateway with its own keys, so accept those too.
-        keys = host_keys_in(self._first.run(function_call("ssh.sh", "print_host_keys")))
+        keys = host_keys_in(self._first_shell.run(function_call("ssh.sh", "print_host_keys")))
         keys |= self._accepted_keys(config)
         return SshTunnel(config["user"], tuple(routes), "\n".join(sorted(keys)))
 
@@ -178,7 +180,7 @@ class Ssh(ShellEngine):
         own = config.get("userknownhostsfile", "")
         with NamedTemporaryFile() as new:
             # ssh adds a new key to the first file in this list. The user's own may be /dev/null.
-            call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first.to, "true"])
+            call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first_shell.to, "true"])
             files = f"{new.name} {own} {config.get('globalknownhostsfile', '')}".split()
             searches = (
                 ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
@@ -192,7 +194,7 @@ class Ssh(ShellEngine):
         return site.syncer_on == self.on or site.can_reach(self._tunnel)
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
-        return [*SSH, *forwarding(local_port, port), *self._first.to, WAIT_FOR_STDIN]
+        return [*SSH, *forwarding(local_port, port), *self._first_shell.to, WAIT_FOR_STDIN]
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
