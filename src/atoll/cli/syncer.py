@@ -64,7 +64,7 @@ def syncer(
     syncers need the same folder on a shared disk, and the run has to be prepared with
     `atoll init --standby HOST`.
     """
-    site.tell("joining")  # under `atoll up`, this makes it stop if its supervisor dies
+    site.tell_supervisor("joining")  # under `atoll up`, this makes it stop if its supervisor dies
     from atoll.syncer.main import STOPPED, SyncerProcess  # deferred: torch takes seconds
 
     log_to_stderr("info")

@@ -152,7 +152,7 @@ def join_with(
     stated no job.
     """
     _show_log()
-    site.tell("joining")
+    site.tell_supervisor("joining")
     invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
     options = with_environment(options)
     until_s = time.monotonic() + options.join_s
@@ -187,7 +187,7 @@ def join_with(
     access = processes.operations.model
     own_norms = _trained_norms(access.layout, access.tensors)
     _enter(learner, processes.channel, run, options.join_s)
-    site.tell("joined")
+    site.tell_supervisor("joined")
 
     # Get ready for the first step, unless the run has already ended.
     if learner.why_over:

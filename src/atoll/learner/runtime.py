@@ -9,8 +9,8 @@ ones, and reports to the driver (`driver.py`), the thread that talks to the sync
 for the network, the syncer, another learner or the GPU, until this site has no more data to train
 on.
 
-`site.tell` and `site.report` inform the supervisor (`atoll run`), which decides whether to restart
-this process. *Version 0* is the run's initial model.
+`site.tell_supervisor` and `site.report` inform the supervisor (`atoll run`), which decides
+whether to restart this process. *Version 0* is the run's initial model.
 """
 
 from __future__ import annotations
@@ -267,7 +267,7 @@ class LearnerRuntime:
                 known.add(name)
                 self._next_metrics[name] = number
                 if self._has_final_model:
-                    site.tell("shown", f"{name}={float(number)}")
+                    site.tell_supervisor("shown", f"{name}={float(number)}")
             if why and name not in self._refused_metrics:
                 self._refused_metrics.add(name)
                 log.warning("%s: can't show the metric %r: %s", self.name, name, why)
@@ -372,13 +372,13 @@ class LearnerRuntime:
             known_s = counters.step_s or took_s
             counters.step_s = known_s + STEP_TIME_WEIGHT * (took_s - known_s)
         else:
-            site.tell("stepped")
+            site.tell_supervisor("stepped")
         counters.step += 1
         if not self._has_trained and counters.step >= TRAINED_STEPS:
             # It isn't this site's fault if nothing is merged because the syncer is away.
             self._has_trained = bool(self._channel.progress.settled or self._channel.trouble)
             if self._has_trained:
-                site.tell("trained")
+                site.tell_supervisor("trained")
         counters.stepped_s = now_s
         self._record_tokens_and_metrics(tokens, loss)
 
@@ -697,7 +697,7 @@ class LearnerRuntime:
             self.notice.forget()
             if self.has_ended:
                 site.report(RunEnded())
-            site.tell("left")
+            site.tell_supervisor("left")
         if limit_s > 0:
             self._channel.check()
 

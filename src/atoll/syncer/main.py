@@ -93,7 +93,7 @@ class SyncerProcess:
             log.error("can't start the syncer: %s", error)
             return FAILED
         finally:
-            site.tell("left")
+            site.tell_supervisor("left")
 
     def stop(self) -> None:
         """Stop the service, or stop waiting to start it. Call it from any thread."""
@@ -170,7 +170,7 @@ class SyncerProcess:
         self.options = replace(self.options, new=False)
         self.settings = self.settings.with_table("service", port=port)
         self._announce_ready(service)
-        site.tell("joined")
+        site.tell_supervisor("joined")
         self._wait_for_end(service)
         service.stop()
         self._service = None  # a standby may wait for days, and shouldn't keep a merger's state

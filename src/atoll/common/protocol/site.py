@@ -6,11 +6,11 @@ the training process, and loses both exit codes and signals. So they use three c
 
 1. **Environment variables** configure the process. They are listed below.
 2. **The events file** carries reports to the supervisor. Each process appends a line for every
-   milestone (`tell`), and one that says how it ends (`report`).
+   milestone (`tell_supervisor`), and one that says how it ends (`report`).
 3. **A lock on the events file** is the stop signal. The supervisor holds the lock, and releases it
    when it is told to stop, or dies. Every learner then leaves the run.
 
-A script that is started without `atoll run` has no events file, so `tell` and `report` do nothing.
+A script that is started without `atoll run` has no events file, so it reports nothing.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ def audience() -> Audience:
     return BY_HAND if is_supervised() else PYTHON
 
 
-def tell(kind: Kind, text: str = "") -> None:
+def tell_supervisor(kind: Kind, text: str = "") -> None:
     """Append an event to the events file. Does nothing if this process has no supervisor.
 
     "joining" also starts the thread that makes this process leave when the supervisor stops.
@@ -191,7 +191,7 @@ def text_of(outcome: SiteOutcome) -> str:
 
 def report(outcome: SiteOutcome) -> None:
     """Tell `atoll run` how this process ends."""
-    tell("outcome", text_of(outcome))
+    tell_supervisor("outcome", text_of(outcome))
 
 
 def allow_for_leaving(needed_s: Callable[[], float]) -> None:
@@ -251,7 +251,7 @@ def _leave_when_told() -> None:
         return
     if not _has_left.is_set():
         limit_s = max([float(os.environ[LEAVE_S]), *(needed_s() for needed_s in _leaving_times_s)])
-        tell("needs", str(limit_s))
+        tell_supervisor("needs", str(limit_s))
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(limit_s)
         os._exit(TOLD_TO_STOP)  # the process hangs, perhaps waiting for a peer that is gone

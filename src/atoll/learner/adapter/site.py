@@ -340,7 +340,9 @@ class Site:
         """
         if path != self._best_path and math.isfinite(float(loss)):
             inside = os.path.relpath(path)
-            site.tell("best", f"{float(loss)} {path if inside.startswith('..') else inside}")
+            site.tell_supervisor(
+                "best", f"{float(loss)} {path if inside.startswith('..') else inside}"
+            )
         self._best_path = path
 
     @property

@@ -95,7 +95,7 @@ def _forward_warnings() -> None:
         is_lasting = not hasattr(record, "is_passing")  # `up` would still show it days later
         if record.levelno >= logging.WARNING and is_lasting and record.msg not in reported:
             reported.add(record.msg)
-            site.tell("warning", record.getMessage())
+            site.tell_supervisor("warning", record.getMessage())
         return True
 
     # Use a filter: with a handler, Python and `join` would assume that logging is configured.

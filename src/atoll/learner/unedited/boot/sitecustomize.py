@@ -106,7 +106,7 @@ def _refuse(*_: object) -> None:
 
 
 def _tell(kind: str, text: str) -> None:
-    """Send an event to the supervisor, like `atoll.common.protocol.site.tell` but without Atoll."""
+    """Send an event to the supervisor, like `site.tell_supervisor` but without Atoll."""
     with suppress(OSError, KeyError), Path(os.environ["ATOLL_EVENTS"]).open("a") as file:
         file.write(json.dumps([kind, os.getpid(), text]) + "\n")
 
