@@ -148,7 +148,7 @@ def main() -> None:
         add(f"{name}, speeds of 4:1", task, loops(2, 4))
         with (
             patch("atoll.core.method.weights.weight_of", operator.mul),
-            patch("atoll.core.method.rounds.weight_of", operator.mul),
+            patch("atoll.core.method.merge_order.weight_of", operator.mul),
         ):
             add(f"{name}, speeds of 4:1, weighed by rows", task, loops(2, 4))
     for factor in (1.0, 0.5):

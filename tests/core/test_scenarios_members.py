@@ -577,7 +577,7 @@ def test_learner_waits_for_the_final_model_as_long_as_it_is_arriving() -> None:
     learner(ev.Fetched(0, 1))
     for _ in range(3):
         learner.now_s += 10 * LAST_VERSIONS_S
-        learner(ev.FetchFailed(1, 1, "the link broke", False, has_moved=True))
+        learner(ev.FetchFailed(1, 1, "the link broke", False, has_progressed=True))
         learner.now_s += learner.settings.retry_s
         assert of(learner(ev.Tick()), fx.Fetch)
     (over,) = of(learner(ev.Fetched(1, 1)), fx.Over)

@@ -13,9 +13,8 @@ import pytest
 
 from atoll.core.effects import InstallOrder, Merge
 from atoll.core.events import Merged
-from atoll.core.learner import fragments as learner_fragments
-from atoll.core.learner import ledger
-from atoll.core.method import rounds, schedule
+from atoll.core.learner import install_rule, ledger
+from atoll.core.method import intake, rounds, schedule
 from atoll.core.reasons import Reason
 from atoll.core.workload import shares
 from atoll.simulator import syncer_node
@@ -102,7 +101,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 def admit_everything(patch: pytest.MonkeyPatch) -> None:
     """Accept repeated work, old lives and stale bases."""
-    patch.setattr(rounds, "refusal", lambda *_: None)
+    patch.setattr(intake, "refusal", lambda *_: None)
 
 
 def ledger_off_by_one(patch: pytest.MonkeyPatch) -> None:
@@ -151,11 +150,11 @@ def never_call_again(patch: pytest.MonkeyPatch) -> None:
 def forget_merged_work(patch: pytest.MonkeyPatch) -> None:
     """Don't subtract merged work from a learner's counters."""
 
-    def receipt(self: Any, holding: Any) -> Any:
+    def order_for(holding: Any, *_: Any) -> Any:
         rule, code = ("set", "joined") if holding.base < 0 else ("keep", "carried")
         return InstallOrder(holding.number, holding.fetched, rule, 0, 0.0, Reason(code))
 
-    patch.setattr(learner_fragments.LearnerFragments, "_receipt", receipt)
+    patch.setattr(install_rule, "order_for", order_for)
 
 
 def merge_below_k(patch: pytest.MonkeyPatch) -> None:

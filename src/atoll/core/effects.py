@@ -5,8 +5,10 @@ effects. The *driver* carries them out on sockets, disks and tensors, and report
 failures as new events. Two effects are equal if their fields and reason codes match, so a replay
 can be compared with a recording.
 
-The model is merged one *fragment* at a time, and each merge makes a new *version* of the fragment.
-Version 0 is the initial weights. A *boundary* is the moment between two steps of a training loop.
+The model is merged one *fragment* at a time. Each learner uploads a *pseudo-gradient*, the change
+that its training (its *work*) has made to the fragment, and the syncer merges these into a new
+*version* of the fragment. Version 0 is the initial weights. A *boundary* is the moment between two
+steps of a training loop.
 """
 
 from __future__ import annotations
@@ -51,18 +53,18 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Credit:
-    """How much training a merged pseudo-gradient adds to the count of a *seat*, a site's numbered
-    place in the run (`workload/ledger.py`).
-    """
+    """How much a merged pseudo-gradient adds to the run's progress (`workload/ledger.py`)."""
 
     seat: int
+    """Whose count it adds to: the site's index in the run, which a replacement site inherits."""
     work: float
     """The amount, in the unit of the run's length."""
     position: int = 0
-    """For a loop that trains on slices of batches: how far its merged steps reach, as in
-    `Sliced.position`."""
+    """If each site trains on a slice of every batch: how far the merged steps reach, in the order
+    of samples that all sites share. Otherwise 0."""
     whole_steps: float = 0.0
-    """For such a loop: its merged steps, as in `Sliced.whole_steps`."""
+    """If each site trains on a slice of every batch: the merged steps, counted in whole batches.
+    Four steps on half of each batch make 2. Otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +79,8 @@ class MergeTerm:
     is_guest: bool = False
     """Whether it comes from a guest, a learner that isn't trusted."""
     counts: float = 1.0
-    """The share of its steps that counts, from 0 to 1 (`workload/shares.py`). `scale` already
-    includes this factor."""
+    """The fraction of its steps that counts. It is below 1 if each dataset has a fixed share of the
+    model, and this site is ahead (`workload/shares.py`). `scale` already includes this factor."""
     credit: Credit | None = None
     """What it adds to the run's progress; None for a guest's work."""
 
@@ -159,7 +161,7 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class CutOrder:
-    """At the next boundary, copy this fragment to make pseudo-gradient `id`.
+    """At the next boundary, *cut* this fragment: copy it, to make pseudo-gradient `id`.
 
     An install that is ordered for the fragment comes first. If the install has to wait, the cut
     waits too.
@@ -183,10 +185,12 @@ class InstallOrder:
     `merged_number` is the number of the learner's pseudo-gradient in the new version (0 if none).
     That work is now in the version, so it is subtracted to avoid having it twice.
 
-    `scale` comes from `scale_of`, and is 0 if there is nothing to subtract. It ignores two other
-    factors that the merge may have applied. `with_room_left` leaves room for late learners, whose
-    work fills that room when it arrives. And work that didn't count because of shares
-    (`workload/shares.py`) must be removed too, or it would pile up.
+    `scale` is normally 1. It is 0 if there is nothing to subtract, and can be in between under
+    `unmerged = "drop"` (`weights.scale_of`). It deliberately isn't the `MergeTerm.scale` of the
+    merge. If the merge applied only 3/5 of the work because another learner was late, that
+    learner's work supplies the other 2/5 later, so this learner must not send them again. And work
+    that didn't count because its dataset was ahead (`MergeTerm.counts`) must be subtracted too, or
+    it would pile up.
     """
 
     fragment: int
@@ -322,7 +326,7 @@ class Outbox:
         self.to_notify: set[str] = set()
         """Learners that get news after this event."""
         self.refused = False
-        """The event was refused, and changed nothing."""
+        """Whether the current event was refused, and so has changed nothing."""
 
     def add(self, effect: Effect) -> None:
         """Have the driver do something."""

@@ -82,6 +82,7 @@ class Data:
         repeats samples, this is the mean over an epoch.
         """
         stated = max(1, self.batch_size) * max(1, replicas)
+        # A plain sampler's batch count is the samples over the batch size, rounded up or down.
         is_plain = abs(self.num_rows / stated - self.num_batches) < 1
         return stated if is_plain or not self.num_batches else self.num_rows / self.num_batches
 
@@ -188,30 +189,40 @@ class Assignment:
 def assign(job: Job, run: RunRules) -> Assignment:
     """What a site with this job does in this run. This is a pure function."""
     batch = _rule_for_loop(job, run) if job.ends_itself else _rule_for_trainer(job, run)
+    # The batch shrinks by two factors: a placeholder's, and then that of the accumulation.
     by_placeholder = run.placeholders.division
     by_accumulation = 1
     if batch == "divided":
         by_accumulation = division_of(job.accumulation, run.num_sites // by_placeholder)
     accumulation = job.accumulation // by_accumulation
-    # Scale the job's steps back up to what this site would need to do all of the work.
-    steps = job.steps_with(accumulation)
-    if job.ends_itself and batch in PLACEHOLDER_RULES:  # the job is only this site's part
-        steps *= run.num_sites
-    elif job.steps:
-        steps *= by_placeholder
-    # Steps of an unknown size all count the same. That would be wrong if the batch is divided, so
-    # then count a batch as one sample.
-    batch_size = job.data.batch_size or int(job.accumulation * by_placeholder > 1)
+    batch_size = job.data.batch_size
+    if not batch_size and job.accumulation * by_placeholder > 1:
+        # Steps of an unknown size (0) all count the same. That would be wrong if the batch is
+        # divided, so count a batch as one sample.
+        batch_size = 1
     return Assignment(
         accumulation=accumulation,
         division=by_accumulation * by_placeholder,
         step_size=batch_size * max(1, job.replicas) * accumulation,
-        steps=min(LARGEST_BUDGET, steps),
+        steps=min(LARGEST_BUDGET, _steps_without_help(job, run, batch, accumulation)),
         batch=batch,
         reading=_reading(job, batch),
         scales_rate=job.training == "supervised",
         ends_itself=job.ends_itself and not run.has_length,
     )
+
+
+def _steps_without_help(job: Job, run: RunRules, batch: BatchRule, accumulation: int) -> int:
+    """The steps that this site would need for all of the work, with this accumulation.
+
+    Placeholders have changed the command before the job was read from it, so that is undone here.
+    """
+    steps = job.steps_with(accumulation)
+    if job.ends_itself and batch in PLACEHOLDER_RULES:
+        return steps * run.num_sites  # the loop in the command is only this site's share
+    if job.steps:
+        return steps * run.placeholders.division  # half the batch needs twice the steps
+    return steps  # an epoch of smaller batches already has more steps
 
 
 def _reading(job: Job, batch: BatchRule) -> Literal["own", "leased", "interleaved", "sliced"]:
@@ -227,6 +238,7 @@ def _reading(job: Job, batch: BatchRule) -> Literal["own", "leased", "interleave
 
 
 def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
+    """The batch rule for a trainer: divide its accumulation, unless something prevents that."""
     if run.placeholders.division > 1:
         # With 4 sites and a batch that a placeholder has halved, the accumulation is halved too.
         num_sites = run.num_sites // run.placeholders.division
@@ -246,6 +258,7 @@ def _rule_for_trainer(job: Job, run: RunRules) -> BatchRule:
 
 
 def _rule_for_loop(job: Job, run: RunRules) -> BatchRule:
+    """The batch rule for a plain loop: slice its batches, unless something prevents that."""
     if run.has_length:
         return "own_length"
     if run.is_guest:

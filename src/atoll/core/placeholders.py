@@ -81,11 +81,11 @@ def placeholders_in(command: str) -> list[tuple[str, int]]:
         name, rest = match[1], match[2] or ""
         has_number = re.fullmatch(":[1-9][0-9]{0,14}", rest)
         is_typo = bool(difflib.get_close_matches(name.lower(), KINDS, n=1, cutoff=0.75))
-        is_near = is_typo or name.lower() in MISTAKEN_KINDS
+        resembles_placeholder = is_typo or name.lower() in MISTAKEN_KINDS
         is_format = re.fullmatch(r":0[0-9]+d?", rest)  # of a file's name, as in {batch:04d}
         if name in KINDS and has_number:
             found.append((name, int(rest[1:])))
-        elif (name in KINDS and not is_format) or (is_near and has_number):
+        elif (name in KINDS and not is_format) or (resembles_placeholder and has_number):
             raise SettingsError(f"{match[0]} in the command isn't a placeholder: {HOW_TO_WRITE}")
     if [kind for kind, _ in found].count("batch") > 1:
         raise SettingsError(
@@ -119,16 +119,29 @@ def divided(command: str, num_sites: int) -> tuple[str, Placeholders]:
         _check_length_has_placeholder(command)
     for kind, number in found:
         new = number // division if kind == "batch" else ceil_div(number * division, num_sites)
-        cannot_shrink = new == number and (kind == "batch" or number == 1)
-        if cannot_shrink and division == 1 and num_sites > 1:
-            other = "{length:N} on its number of steps" if kind == "batch" else "another number"
-            raise SettingsError(
-                f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
-                f"without a placeholder, and mark {other} instead"
-            )
-        is_shortened |= kind == "length" and new < number
+        if num_sites > 1 and division == 1:
+            _check_has_effect(kind, number, num_sites)
+        if kind == "length" and new < number:
+            is_shortened = True
         command = command.replace(f"{{{kind}:{number}}}", str(new))
     return command, Placeholders(division, batch // division, is_shortened)
+
+
+def _check_has_effect(kind: str, number: int, num_sites: int) -> None:
+    """Raise if a placeholder saves nothing, given that the batch isn't divided (b is 1).
+
+    That is true of any `{batch:N}`, such as `{batch:7}` with four sites, and of `{length:1}`.
+    """
+    if kind == "batch":
+        instead = "{length:N} on its number of steps"
+    elif number == 1:
+        instead = "another number"
+    else:
+        return
+    raise SettingsError(
+        f"{{{kind}:{number}}} can't be divided among {num_sites} sites: write {number} "
+        f"without a placeholder, and mark {instead} instead"
+    )
 
 
 # ---------------------------------------------------------------- suggestions
@@ -153,12 +166,15 @@ def _options_in(words: Sequence[str]) -> list[_Option]:
     """
     options = {}
     for before, word in zip(["", *words], words, strict=False):
-        key, sign, value = word.rpartition("=")
-        if not sign:  # the option's name may be the previous word
-            key, sign = before if before.startswith("-") else "", " "
+        if "=" in word:  # as in `--steps=8`
+            key, separator, value = word.rpartition("=")
+        elif before.startswith("-"):  # as in `--steps 8`
+            key, separator, value = before, " ", word
+        else:
+            continue
         if value.isdecimal() and value.isascii() and (match := _OPTION.fullmatch(key)):
             name = match[1].replace("-", "_").lower()
-            options[name] = _Option(name, int(value), key + sign)
+            options[name] = _Option(name, int(value), key + separator)
     return list(options.values())
 
 
@@ -172,20 +188,24 @@ def _best_batch(options: Sequence[_Option], num_sites: int) -> _Option | None:
 
 
 def for_loop(words: Sequence[str], num_sites: int) -> str:
-    """Suggest placeholders for the command of a plain loop that would otherwise save no time."""
+    """Suggest placeholders for the command of a plain loop that would otherwise save no time.
+
+    `words` is the command, split into arguments.
+    """
     options = _options_in(words)
     long_enough = [option for option in options if option.number >= num_sites]
     steps = [option for option in long_enough if STEPS.fullmatch(option.name)]
     lengths = steps or [option for option in long_enough if EPOCHS.fullmatch(option.name)]
-    batch = _best_batch(options, num_sites)
     if not lengths:
         return (
             "Give the command its number of steps, and mark that, as in --max_steps {length:2000}. "
             "Mark its warm-up and its decay too"
         )
-    # In a loop that counts epochs, a smaller batch only makes more steps.
-    suggested = [batch.with_placeholder("batch")] if batch and steps else []
-    if not (batch and suggested) or division_of(batch.number, num_sites) < num_sites:
+    # In a loop that counts epochs, a smaller batch only makes more steps, so leave the batch alone.
+    batch = _best_batch(options, num_sites) if steps else None
+    suggested = [batch.with_placeholder("batch")] if batch else []
+    divides_all_work = batch is not None and division_of(batch.number, num_sites) == num_sites
+    if not divides_all_work:  # so the loop has to get shorter too, along with its schedule
         schedule = [option for option in long_enough if SCHEDULE.fullmatch(option.name)]
         suggested += [option.with_placeholder("length") for option in (*lengths, *schedule)]
     return f"In the command, write {' '.join(suggested)}"

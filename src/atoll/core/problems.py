@@ -225,7 +225,11 @@ def decode(encoded: str) -> Problem | None:
 
 
 def _fact(value: object, annotation: str) -> object:
-    """A decoded value for a field with this annotation. Raises TypeError if it doesn't fit."""
+    """Check a decoded JSON value against a field's type annotation, which is given as a string.
+
+    Returns the value, with a list turned into a tuple. Raises TypeError for a wrong type, a number
+    that is negative or huge, or an empty list.
+    """
     match annotation, value:
         case ("str", str()) | ("bool", bool()):
             return value

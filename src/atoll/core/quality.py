@@ -151,11 +151,13 @@ def outlook(run: Extent, trials: Sequence[Trial] = TRIALS) -> str:
     bad = [trial for trial in trials if not trial.is_good]
     enough = _sufficient_extents(trials)
     nearest = min(bad or trials, key=lambda trial: run.distance_to(trial.extent))
-    if any(map(run.has_steps_of, enough)):  # so only rounds are lacking
+    if any(run.has_steps_of(extent) for extent in enough):  # so only rounds are lacking
         fix = "More steps would help, or faster links and more cores for the syncer"
         return f"this run's sites merge seldom. {nearest}. {fix}"
     goal = f"within {MOST_EXCESS_LOSS}%" if run.is_new_model else f"above {LEAST_GAIN}%"
-    longer = f". With {min(enough).steps:,} steps, they stayed {goal}" if enough and bad else ""
+    longer = ""
+    if enough and bad:  # after a bad result, also quote the shortest run that was good
+        longer = f". With {min(enough).steps:,} steps, they stayed {goal}"
     fix = "More steps or fewer sites would help"
     return f"this run is short for {run.num_sites} sites. {nearest}{longer}. {fix}"
 

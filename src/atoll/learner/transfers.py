@@ -167,8 +167,8 @@ class Transfers:
             is_bad = isinstance(error, BadCopyError)
             full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
             # Receiving a bad copy isn't progress, because every retry would get the same bytes.
-            has_moved = not full and self.transport.num_received > received_before
-            return ev.FetchFailed(fragment, version, str(error), full, has_moved)
+            has_progressed = not full and self.transport.num_received > received_before
+            return ev.FetchFailed(fragment, version, str(error), full, has_progressed)
         if found.version < version:
             why = f"got version {found.version} instead of {version}"
             return ev.FetchFailed(fragment, version, why, False)

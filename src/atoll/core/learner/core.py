@@ -9,27 +9,27 @@ The training loop must never wait for the syncer, the network or this core. So t
 orders, and the loop carries them out at its next *boundary*, the moment between two steps. An order
 is a *cut* (copy a fragment of the model, to make a pseudo-gradient) or an *install* (apply a newly
 merged version of a fragment). Here is the example round from `core/syncer/core.py` as learner a
-sees it, with the functions involved:
+sees it, with the code involved:
 
-    step 40  done: tell the syncer                                  `_boundary`, `_report`
-    step 41  the syncer asks for fragment 3: order a cut            `_on_news`, `_order_cuts`
-             the loop cuts: upload pseudo-gradient 17               `_cut_taken`, `_order_uploads`
-    step 43  version 8 is out, and contains number 17: download it  `_announced`, `_order_fetches`
-    step 44  version 8 has arrived: order the install               `fetched`, `_order_installs`
-             the loop installs it, and keeps what steps             `_installed`
+    step 40  done: tell the syncer                                  `_on_boundary`, `_report`
+    step 41  the syncer asks for fragment 3: order a cut            `_on_news`
+             the loop cuts: upload pseudo-gradient 17               `fragments.py`
+    step 43  version 8 is out, and contains number 17: download it  `downloads.py`
+    step 44  version 8 has arrived: order the install               `fragments.py`
+             the loop installs it, and keeps what steps             `install_rule.py`
              42 to 44 changed in this fragment
 
-This file handles messages, joining and leaving. `start.py` decides when training begins,
-`fragments.py` handles cuts, installs and transfers, and `state.py` has all of the core's state.
+This file handles messages, joining and leaving. `start.py` decides when training begins, and
+`state.py` has all of the core's state, including one `Holding` for each fragment.
 
 **Every report has the learner's full status** (`_report`). Reports go out after each step, when
 something that the syncer is waiting for changes, and as a heartbeat every `beat_s`. So the learner
 needn't know which messages arrived, and a lost message costs two seconds at most.
 
 **Lives.** A *life* lasts from when the syncer admits the learner until it leaves, and `incarnation`
-is the life's number. If the learner is away for too long, the syncer gives its data to others,
-forgets its pseudo-gradients, and ends that life. The loop keeps training, so the learner asks for a
-new life, and downloads every fragment again (`_begin_life`).
+is the life's number, or 0 while it has none. If the learner is away for too long, the syncer gives
+its data to others, forgets its pseudo-gradients, and ends that life. The loop keeps training, so
+the learner asks for a new life, and downloads every fragment again (`_begin_life`).
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class LearnerCore:
         self._out.begin()
         self._must_report = False
         if state.phase == OVER:
-            self._refuse("over", "this learner has stopped")
+            self._ignore_event("over", "this learner has stopped")
         else:
             self._dispatch(event)
             if not self._out.refused:
@@ -120,7 +120,7 @@ class LearnerCore:
             self._leave(state.leave_why)  # its life is over, so the syncer takes no more work
         if state.phase == OVER:
             return
-        if not state.incarnation:
+        if not state.incarnation:  # until it is admitted, only the end of the run matters
             if state.ended_why:
                 self._end_with_run()
             return
@@ -156,7 +156,7 @@ class LearnerCore:
         # Other learners may be uploading too, so each starts at a different fragment. The first
         # lives of a run are numbered 1 to M.
         first = (state.incarnation - 1) * P // self.settings.M
-        fragments = tuple((first + turn) % P for turn in range(P))
+        fragments = tuple((first + offset) % P for offset in range(P))
         reason = Reason("initialise", "the syncer asked for them")
         are_installed = bool(state.own_weights.digest)
         self._out.add(fx.UploadInitial(reason, fragments, are_installed))
@@ -170,10 +170,12 @@ class LearnerCore:
         state = self.state
         if state.own_weights.status == READING:
             return  # the installed weights may turn out not to be the run's
-        if state.incarnation and any(holding.latest < 0 for holding in state.holdings):
+        lacks_version_0 = any(holding.latest < 0 for holding in state.holdings)
+        if state.incarnation and lacks_version_0:
             text = f"{state.ended_why}. It has no model, because its initial weights weren't saved"
             self._leave(text, NO_FINAL_MODEL, failed=True)
             return
+        # The fragments whose final version isn't here. If none was announced, version 0 is missing.
         missing = [
             holding for holding in state.holdings if holding.newest_here < max(0, holding.latest)
         ]
@@ -237,7 +239,7 @@ class LearnerCore:
         state = self.state
         match event:
             case ev.StepBoundary():
-                self._boundary(event)
+                self._on_boundary(event)
             case msg.News():
                 self._on_news(event)
             case ev.Uploaded():
@@ -245,19 +247,19 @@ class LearnerCore:
             case ev.UploadFailed():
                 self._fragments.upload_failed(event)
             case ev.Fetched():
-                self._fragments.fetched(event)
+                self._fragments.downloads.fetched(event)
                 if not self._out.refused:
                     self._extend_end_deadline()
             case ev.FetchFailed():
-                self._fragments.fetch_failed(event)
-                if event.has_moved:
+                self._fragments.downloads.fetch_failed(event)
+                if event.has_progressed:
                     self._extend_end_deadline()
             case ev.Tick():
                 self._tick()
             case ev.JoinAsked() if state.phase != APART:
-                self._refuse("unasked", "already joining")
+                self._ignore_event("unasked", "already joining")
             case ev.JoinAsked():
-                self._join_asked(event)
+                self._on_join_asked(event)
             case ev.LinkUp():
                 if state.phase != APART and not state.linked:
                     state.linked = True
@@ -275,18 +277,19 @@ class LearnerCore:
                 self._start.all_read(event)
                 self._must_report = True
             case ev.InitialUploaded():
-                self._initial_uploaded(event)
+                self._on_initial_uploaded(event)
             case ev.Busy():
                 state.busy = event.what
                 self._must_report = True
             case ev.BusyOver():
-                state.busy, state.stepped_s = "", state.now_s
+                state.busy = ""
+                state.stepped_s = state.now_s  # so that the pause doesn't look like a slow step
             case ev.SignOfLife():
                 state.signs_of_life += 1
             case ev.Trouble():
-                self._trouble(event)
+                self._on_trouble(event)
             case ev.LeaveAsked():
-                self._leave_asked(event)
+                self._on_leave_asked(event)
             case _:
                 assert_never(event)
 
@@ -300,7 +303,7 @@ class LearnerCore:
         if state.leave_at_s <= state.now_s:
             self._leave(f"{state.leave_why}; it ran out of time to send its remaining work")
 
-    def _join_asked(self, event: ev.JoinAsked) -> None:
+    def _on_join_asked(self, event: ev.JoinAsked) -> None:
         state = self.state
         state.enter(JOINING)
         state.process, state.plan = event.process, event.plan
@@ -309,11 +312,12 @@ class LearnerCore:
         state.beat_at_s = state.now_s + self.settings.beat_s
         self._out.add(CONNECT)
 
-    def _initial_uploaded(self, event: ev.InitialUploaded) -> None:
+    def _on_initial_uploaded(self, event: ev.InitialUploaded) -> None:
         # Resend the weights for as long as the syncer asks: this may be the only trusted learner.
         state = self.state
         pause_s = self.settings.beat_s if event.why_not else RESEND_INITIAL_S
-        state.is_sending_initial, state.resend_initial_at_s = False, state.now_s + pause_s
+        state.is_sending_initial = False
+        state.resend_initial_at_s = state.now_s + pause_s
         if event.why_not:
             text = f"the syncer refused the initial weights: {event.why_not}"
             self._out.note("initialise", text)
@@ -365,7 +369,7 @@ class LearnerCore:
             versions=state.versions,
             up_bytes_s=state.link.up_bytes_s,
             down_bytes_s=state.link.down_bytes_s,
-            backlog=self._fragments.backlog(),
+            backlog=self._fragments.downloads.backlog(),
             initial_digest="" if state.has_run_begun else state.own_weights.digest,
             steps_ahead=0 if state.has_stopped else state.loop.steps_ahead,
             origins=state.origins,
@@ -376,14 +380,14 @@ class LearnerCore:
         )
         self._out.add(fx.Say(report, Reason("leaves" if leaving else "stands", leaving)))
 
-    def _refuse(self, code: str, sentence: str) -> None:
+    def _ignore_event(self, code: str, sentence: str) -> None:
         """Ignore the current event, and record why."""
         self._out.refuse(self.state.name, code, sentence)
 
-    def _trouble(self, event: ev.Trouble) -> None:
+    def _on_trouble(self, event: ev.Trouble) -> None:
         """Log a link trouble when it appears and when it clears. Reports list it meanwhile."""
         if event.code not in REPORTED_BY_LEARNER:
-            self._refuse("malformed", f"unknown trouble code {event.code!r}")
+            self._ignore_event("malformed", f"unknown trouble code {event.code!r}")
             return
         known, text = self.state.troubles, sentence(event.code, [self.state.name])
         if event.is_there and event.code not in known:
@@ -405,17 +409,17 @@ class LearnerCore:
             text = (
                 f"an old syncer sent this: its epoch is {news.epoch}, the newest is {state.epoch}"
             )
-            self._refuse("old_epoch", text)
+            self._ignore_event("old_epoch", text)
         elif (news.learner, news.process) != (state.name, state.process) or state.phase == APART:
-            self._refuse("foreign", f"news for {news.learner}, process {news.process}")
+            self._ignore_event("foreign", f"news for {news.learner}, process {news.process}")
         elif news.refused:
-            self._refused(news)
+            self._on_refusal(news)
         elif news.incarnation < max(1, state.incarnation):
-            self._refuse(
+            self._ignore_event(
                 LIFE_OVER, f"news for life {news.incarnation}, this is {state.incarnation}"
             )
         elif defect := self._defect_of(news):
-            self._refuse("malformed", defect)
+            self._ignore_event("malformed", defect)
         else:
             self._accept_news(news)
 
@@ -443,12 +447,15 @@ class LearnerCore:
         return ""
 
     def _apply_news(self, news: msg.News) -> None:
+        """Store what a valid, new message says, and log what the user should know."""
         state = self.state
         state.has_run_begun = state.has_run_begun or news.phase != INITIAL
-        state.coding, state.initial_digest = news.coding, news.initial_digest
+        state.coding = news.coding
+        state.initial_digest = news.initial_digest
         state.is_asked_for_initial = news.initialise and not state.has_run_begun
         if news.run.must_stop and not state.run.must_stop:
             self._out.note("finishing", "this site's part is trained: waiting for the run")
+        # The syncer counts the steps of this life, but the loop counts those of all lives.
         state.run = news.run._replace(done_step=state.steps_before + news.run.done_step)
         if news.phase == ENDED and not state.ended_why:
             state.ended_why = f"the run is over: {news.why}"
@@ -456,9 +463,10 @@ class LearnerCore:
         if news.warning and news.warning != state.warning:
             self._out.note("warning", news.warning)
         state.warning = news.warning
-        if news.phase not in (INITIAL, FINISHING, ENDED):
+        if news.phase not in (INITIAL, FINISHING, ENDED):  # at the end, keep the last verdict
             state.is_too_slow = news.is_too_slow
         self._fragments.on_news(news)
+        # Reports include this sum, so that a syncer with an old copy of the run can notice that.
         state.versions = max(
             state.versions, total(max(0, holding.latest) for holding in state.holdings)
         )
@@ -471,17 +479,17 @@ class LearnerCore:
         """
         state = self.state
         if state.incarnation:
-            state.own_weights.status = UNUSED
+            state.own_weights.status = UNUSED  # training has changed them, so download the model
             self._out.note(
                 "new_life", "joining again from the run's current model; unmerged work is dropped"
             )
         self._fragments.start_over()
         state.incarnation, state.news_number = incarnation, 0
         self._must_report = True
-        state.run = state.run._replace(leases=())
+        state.run = state.run._replace(leases=())  # the old life's data has gone to other sites
         state.steps_before, state.tokens_before = state.loop.step, state.loop.tokens
 
-    def _refused(self, news: msg.News) -> None:
+    def _on_refusal(self, news: msg.News) -> None:
         """The syncer has refused this process, or no longer lets it take part."""
         if news.refused == REPLACED:
             text = (
@@ -498,7 +506,7 @@ class LearnerCore:
 
     # ------------------------------------------------------------ steps and progress
 
-    def _boundary(self, event: ev.StepBoundary) -> None:
+    def _on_boundary(self, event: ev.StepBoundary) -> None:
         """The loop is between two steps: record its counters and the orders it carried out."""
         state, before = self.state, self.state.loop
         # Counters that go backwards would corrupt the ledger, and the syncer would refuse every
@@ -506,7 +514,7 @@ class LearnerCore:
         has_good_time = math.isfinite(event.step_s) and event.step_s >= 0
         goes_backwards = event.step < before.step or event.tokens < before.tokens
         if goes_backwards or not has_good_time:
-            self._refuse(
+            self._ignore_event(
                 "malformed", f"the loop's counters or step time are invalid at step {event.step}"
             )
             return
@@ -527,7 +535,7 @@ class LearnerCore:
 
     # ------------------------------------------------------------ leaving
 
-    def _leave_asked(self, event: ev.LeaveAsked) -> None:
+    def _on_leave_asked(self, event: ev.LeaveAsked) -> None:
         state = self.state
         state.is_done = event.is_done
         # Leave at once if the learner isn't training, or has no time to send its remaining work.
@@ -545,7 +553,7 @@ class LearnerCore:
     def _leave(self, why: str, code: str = "left", failed: bool = False) -> None:
         """Tell the syncer that the learner is leaving, and stop."""
         if self.state.incarnation:
-            self._report(why or "it was told to leave", self.state.is_done and not failed)
+            self._report(why or "it was told to leave", is_done=self.state.is_done and not failed)
         self._stop(Reason(code, why), failed)
 
     def _stop(self, reason: Reason, failed: bool) -> None:

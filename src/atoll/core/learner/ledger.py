@@ -19,7 +19,7 @@ been lost or counted twice. For example, with 100 tokens per step:
 pseudo-gradient starts there. So a later pseudo-gradient includes the earlier ones: 0 to 500 and 0
 to 800 are 800 tokens in flight, not 1,300.
 
-**A lone pseudo-gradient** is one whose work is no longer in the learner's parameters. Say that
+**An overwritten pseudo-gradient** is in flight, but its work has left the parameters. Say that
 version 1 came without pseudo-gradient 1, and overwrote the parameters (`unmerged = "drop"`). The
 learner drops the 300 open tokens, and the origin is 800. But the syncer still has pseudo-gradient
 1, and may merge its 500 tokens into version 2.
@@ -60,12 +60,21 @@ class FragmentLedger:
         coding: Coding = USUAL,
     ) -> PseudoGradient:
         """Record a pseudo-gradient with all work since the origin. `step` and `trained` are the
-        learner's current counts of steps and tokens.
+        learner's current counts of steps and tokens. The other arguments are only passed on.
         """
         assert trained >= self.origin, "a pseudo-gradient cannot end before its work begins"
         num_steps = step - self.origin_step
         pseudo_gradient = PseudoGradient(
-            id, fragment, base, self.origin, trained, num_steps, call, step, sync_interval, coding
+            id,
+            fragment,
+            base,
+            first_token=self.origin,
+            end_token=trained,
+            steps=num_steps,
+            call=call,
+            at_step=step,
+            sync_interval=sync_interval,
+            coding=coding,
         )
         self.outstanding.append(pseudo_gradient)
         return pseudo_gradient
@@ -85,15 +94,17 @@ class FragmentLedger:
         """
         merged = self.find(number)
         assert merged is not None, "only an outstanding pseudo-gradient can be merged"
-        settled, lone_tokens = self.outstanding, self._lone_tokens()
+        settled = self.outstanding
+        overwritten_tokens = self._overwritten_tokens()
         self.outstanding = []
         self.merged += merged.tokens
+        # Overwritten work can't be sent again, so whatever this merge didn't take of it is lost.
         if self.is_in_parameters(merged):
-            self._drop("replaced", lone_tokens)
+            self._drop("replaced", overwritten_tokens)
             self.origin = merged.end_token
             self.origin_step = merged.at_step
         else:
-            self._drop("replaced", lone_tokens - merged.tokens)  # it was a lone one itself
+            self._drop("replaced", overwritten_tokens - merged.tokens)
         return settled
 
     def drop(self, number: int, code: str) -> PseudoGradient | None:
@@ -103,14 +114,14 @@ class FragmentLedger:
         pseudo_gradient = self.find(number)
         if pseudo_gradient is None:
             return None
-        before = self._lone_tokens()
+        before = self._overwritten_tokens()
         self.outstanding.remove(pseudo_gradient)
-        self._drop(code, before - self._lone_tokens())
+        self._drop(code, before - self._overwritten_tokens())
         return pseudo_gradient
 
     def give_up(self, step: int, trained: int, code: str) -> None:
         """Record that an install has overwritten the learner's work. Open tokens are dropped, and
-        pseudo-gradients in flight become lone.
+        pseudo-gradients in flight become overwritten.
         """
         covered = self._covered_end()
         assert trained >= covered
@@ -125,7 +136,7 @@ class FragmentLedger:
     @property
     def in_flight(self) -> int:
         """Tokens in pseudo-gradients that the syncer may still merge, each counted once."""
-        return self._lone_tokens() + self._covered_end() - self.origin
+        return self._overwritten_tokens() + self._covered_end() - self.origin
 
     @property
     def outstanding_in_parameters(self) -> list[PseudoGradient]:
@@ -156,8 +167,8 @@ class FragmentLedger:
         """The token count up to which the work in the parameters is in some pseudo-gradient."""
         return max([self.origin, *(each.end_token for each in self.outstanding_in_parameters)])
 
-    def _lone_tokens(self) -> int:
-        """Tokens of all lone pseudo-gradients together, each counted once."""
+    def _overwritten_tokens(self) -> int:
+        """Tokens of all overwritten pseudo-gradients together, each counted once."""
         tokens, end = 0, 0
         for pseudo_gradient in self.outstanding:
             if not self.is_in_parameters(pseudo_gradient):

@@ -17,6 +17,9 @@ saved, so work on the wrong weights never reaches the model.
 
 A learner that joins a version or two late also starts from its own weights, and catches up while it
 trains. A learner that joins later than that downloads the model first.
+
+A `Holding` is the learner's state for one fragment of the model. Its `latest`, `fetched` and `base`
+are the newest announced, downloaded and installed versions; -1 means none.
 """
 
 from __future__ import annotations
@@ -105,7 +108,8 @@ class LearnerStart:
         for holding in state.holdings:
             if holding.install is not None:
                 self._out.add(fx.Withdraw(holding.number, reason))
-            holding.base, holding.fetched, holding.install = -1, -1, None
+            holding.base = holding.fetched = -1
+            holding.install = None
         self._out.add(fx.ForgetOwn(reason))
         if state.phase != JOINING:
             self._out.note(reason.code, f"{reason.sentence}, so its training so far is dropped")
@@ -113,14 +117,13 @@ class LearnerStart:
     def may_train(self) -> bool:
         """Whether a joining learner may take its first step."""
         state = self.state
-        if state.own_weights.status == READING or any(
-            holding.base < 0 for holding in state.holdings
-        ):
+        lacks_a_fragment = any(holding.base < 0 for holding in state.holdings)
+        if state.own_weights.status == READING or lacks_a_fragment:
             return False
         if state.own_weights.status != INSTALLED:
             return True  # it has downloaded every fragment
         if not self._matches_run():
-            return False
+            return False  # the run's digest is different, or hasn't been announced yet
         if any(holding.install for holding in state.holdings):
             return False  # an install that was ordered while joining would overwrite the first step
         is_up_to_date = self._is_version_0_saved() and self._num_ready() == self.settings.P

@@ -9,15 +9,18 @@ through one round, and is the best place to start.
       rounds.py         opens and closes rounds, and publishes versions
       schedule.py       which fragment is due, by step counts
       quorum.py         which learners a round waits for
+      intake.py         keeps or drops the uploaded pseudo-gradients
       admission.py      whether a pseudo-gradient may be merged
       weights.py        a pseudo-gradient's weight and scale
       merge_order.py    the order for one merge, with all weights and credits
+      versions.py       updates the state with a finished merge
     Timing
       timing.py         the deadlines of a round, and the gap between two calls
       sync_interval.py  how many steps the network links need for a round
       intervals.py      feeds the measured link speeds to sync_interval.py
     Learners
-      members.py        joining, leaving and being stopped
+      join_requests.py  whether a process may join
+      members.py        arriving, leaving and being stopped
       roster.py         which learners are live, busy or away
       guests.py         limits for untrusted learners
       stalls.py         detects sites that hang

@@ -90,18 +90,23 @@ def _deadline_s(
     # The forward passes of an evaluation extend the deadline, unless the user has stopped the run.
     is_urgent = state.stop is not None and state.stop.cause == "stopped"
     active_s = member.stepped_s if is_urgent else max(member.stepped_s, member.alive_s)
-    if not member.has_stopped:
+    if not member.has_stopped:  # it is still in its last step
         return active_s + patience_s
-    # Count from the oldest unanswered call, or a stuck site would delay each fragment anew.
-    owed = [other for other in state.fragments if other.in_last_round and _owes(other, member)]
-    since_s = max(active_s, min(other.last_call_s for other in owed))
+    # It has stopped, and is uploading. Count from the oldest call that it hasn't answered, or a
+    # stuck site would delay each fragment anew.
+    unanswered = [
+        other for other in state.fragments if other.in_last_round and _owes(other, member)
+    ]
+    since_s = max(active_s, min(other.last_call_s for other in unanswered))
     return since_s + patience_s + _transfer_time_s(run, member)
 
 
 def _transfer_time_s(run: RunSettings, member: Member) -> float:
     """A generous estimate of how long the learner needs to download and upload what is left."""
     # Recent round trips include the latency, which the link's speed doesn't show.
-    by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * (member.arrive_s + member.report.fetch_s)
+    round_trip_s = member.arrive_s + member.report.fetch_s  # one upload and one download
+    by_round_trips_s = 2 * FRAGMENTS_AT_ONCE * round_trip_s
+    # Cap the estimate from the link's speed, in case that speed is close to 0.
     longest_s = run.patience_s + FRAGMENTS_AT_ONCE * run.fragment_s
     by_link_speed_s = min(intervals.last_transfers_s(member, run), longest_s)
     return max(by_round_trips_s, by_link_speed_s)

@@ -54,6 +54,7 @@ hundreds of learners.
 """
 AWAITED_BYTES_S = 100e6 / 8
 """The link speed that is assumed for a site that hasn't joined yet, in bytes per second."""
+MBIT_PER_BYTE = 8e-6
 WITH_BITS = {USUAL: "", "int2": " with 2 bits per value"}
 """For each coding, the words that follow "a round takes N steps" in messages."""
 LOGGED_CHANGE = 1.5
@@ -72,13 +73,13 @@ def update(
     Returns whether a call is being delayed, so that the caller checks if it may go out now.
     """
     if not settings.follows_links or not run.up_bytes:
-        return False
+        return False  # this run has a fixed sync interval
     if state.phase not in (INITIAL, TRAINING) or state.now_s < state.fitted_s + UPDATE_EVERY_S:
         return False
     step_s = quorum_step_s(state, settings)
     if not step_s:
-        return False
-    state.fitted_s = state.now_s
+        return False  # no site has reported a step time yet
+    state.fitted_s = state.now_s  # when the interval was last computed
     # A site with several processes occupies a buffer for two steps whenever it copies or installs a
     # fragment. Its buffers barely suffice for one call per step, so space calls a bit further.
     state.serving_s = HEADROOM * step_s if _has_several_processes(state) else 0.0
@@ -97,9 +98,10 @@ def update(
     )
     state.interval = interval_for(_links_of(members, state, settings, run), timing, before)
     _log_changes(state, settings, before, out)
-    for fragment in state.fragments:
+    for fragment in state.fragments:  # case 3 in the module docstring
         fragment.needed_intervals[-1] = max(fragment.needed_intervals[-1], state.interval.steps)
-    # Don't pause calls for a measurement for longer than the whole run would take.
+    # Case 2: calls pause while `measuring` names a site, but not for longer than the whole run
+    # would take, counted from when the newest site joined.
     may_pause = state.now_s < state.new_site_s + timing.run_steps * step_s
     state.measuring = []
     if may_pause:
@@ -126,7 +128,7 @@ def is_being_measured(member: Member, state: MethodState, settings: ProtocolSett
     if member.state == AWAY:
         return False
     if report.backlog and not report.down_bytes_s:
-        return True
+        return True  # it has versions to download, and no download speed yet
     if report.up_bytes_s:
         return False
     for pseudo_gradient in report.sending:
@@ -176,7 +178,8 @@ def last_transfers_s(member: Member, run: RunSettings) -> float:
 
     The learner may have to download older versions before it can upload its last work.
     """
-    missed_rounds = member.report.backlog / len(member.through)
+    num_fragments = len(member.through)
+    missed_rounds = member.report.backlog / num_fragments
     return 2 * (_download_s(member, run) * (1 + missed_rounds) + _upload_s(member, run))
 
 
@@ -197,8 +200,8 @@ def _links_of(
             member.name,
             up_s,
             down_s,
-            up_mbit_s=8e-6 * run.up_bytes / up_s if up_s else 0.0,
-            down_mbit_s=8e-6 * run.down_bytes / down_s if down_s else 0.0,
+            up_mbit_s=MBIT_PER_BYTE * run.up_bytes / up_s if up_s else 0.0,
+            down_mbit_s=MBIT_PER_BYTE * run.down_bytes / down_s if down_s else 0.0,
             tokens_per_s=speeds.get(member.name, usual_speed),
             missed_rounds=member.report.backlog / settings.P,
             has_piled_up=_has_piled_up(member, state, relative_size * up_s / settings.P),
@@ -213,9 +216,14 @@ def _has_piled_up(member: Member, state: MethodState, upload_s: float) -> bool:
     `upload_s` is the time for one upload. Two uploads may overlap briefly in any round, but then
     both are done within twice that time.
     """
-    calls_s = [state.fragments[each.fragment].called_s(each.call) for each in member.report.sending]
+    sending = member.report.sending
+    if len(sending) < 2:
+        return False
+    oldest_call_s = min(state.fragments[each.fragment].called_s(each.call) for each in sending)
+    # After a call, a site finishes its current step before it can upload. A site with several
+    # processes (`steps_ahead` is 2) needs up to three steps.
     until_upload_starts_s = (2 * member.report.steps_ahead - 1) * member.step_s
-    return len(calls_s) > 1 and state.now_s - min(calls_s) > 2 * upload_s + until_upload_starts_s
+    return state.now_s - oldest_call_s > 2 * upload_s + until_upload_starts_s
 
 
 def _run_steps(members: list[Member], workload: Workload, step_s: float) -> float:
@@ -233,7 +241,8 @@ def _log_changes(
 ) -> None:
     """Log a large change of the sync interval, a change of coding, and newly too slow links."""
     interval = state.interval
-    steps, logged_steps = max(settings.H, interval.steps), max(settings.H, state.told_interval)
+    steps = max(settings.H, interval.steps)
+    logged_steps = max(settings.H, state.told_interval)
     is_catching_up = interval.link is not None and interval.link.is_catching_up
     is_temporary = interval.is_awaiting or is_catching_up
     has_changed_much = max(steps, logged_steps) >= LOGGED_CHANGE * min(steps, logged_steps)

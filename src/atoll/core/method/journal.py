@@ -65,7 +65,11 @@ class Journal(fx.Outbox):
             self.apply(event.kind, dict(event.fields))
 
     def catch_up(self, before: float = math.inf) -> None:
-        """Apply the snapshot's pending records whose numbers are below `before`."""
+        """Apply the snapshot's pending records whose numbers are below `before`.
+
+        A record that was still being written when the snapshot was taken may be missing from the
+        log entries that are replayed. It is applied from `pending` instead, in its turn.
+        """
         pending = self._state.pending
         for number in sorted(number for number in pending if number < before):
             record = pending.pop(number)

@@ -1,13 +1,10 @@
-"""Handles learners that join the run, lose their connection, come back, leave or are stopped.
+"""Handles learners that enter the run, lose their connection, come back, leave or are stopped.
 
 A *life* lasts from when a learner's process joins until it leaves or is removed, and its number is
 the *incarnation*. A *member* is a learner with a life. The start and the end of each life are
-written to the run's log, so they survive a restart of the syncer.
-
-**Only one process can have a name.** If a second process asks for the name of a live one, perhaps
-because two machines have the same host name, it is refused and told what to do. Once a process
-falls silent, its name goes to the newest process that asks for it, and the old process can't come
-back.
+written to the run's log, so they survive a restart of the syncer. `join_requests.py` decides who
+may join. A *guest* is a learner that the run doesn't trust, and the *workload* is the part of the
+syncer that hands out the training data.
 
 **A learner that loses its connection** remains a member for a while. With `max_away_s = 120`:
 
@@ -27,37 +24,24 @@ from dataclasses import replace
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
-from atoll.core import messages as msg
 from atoll.core import problems
-from atoll.core.arithmetic import total
-from atoll.core.bounded import remember
 from atoll.core.events import NEVER
-from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.method import stalls, unmerged
-from atoll.core.method.interface import Rejection
 from atoll.core.method.news import refusal_for
 from atoll.core.method.phases import Phases
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
-from atoll.core.method.state import LOST, LOST_LINK, Record, Rival
+from atoll.core.method.state import LOST, LOST_LINK, Record
 from atoll.core.reasons import (
     ENDED,
-    LIFE_OVER,
-    NO_LENGTH_YET,
-    OLD_COPY,
     REPLACED,
     STALLED,
     SUSPENDED,
     Reason,
 )
-from atoll.core.states import AWAY, FINISHING, GAVE_UP, INITIAL, LEFT, RETIRED, TRAINING, Stop
-from atoll.core.troubles import DISPUTED, sentence
+from atoll.core.states import AWAY, GAVE_UP, INITIAL, LEFT, RETIRED, TRAINING, Stop
 
-MAX_SILENT_BEATS = 3
-"""If another process wants a member's name, the member has this many beats (`beat_s`) to report.
-After that it counts as dead, even if its connection looks alive.
-"""
-ENDED_BY = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
+WORDS_FOR_END = {LEFT: "left", LOST: "is gone", REPLACED: "was replaced"}
 """For each way in which a life can end, the words for log messages."""
 
 WAS_STOPPED = "it was stopped, and has said why"
@@ -89,91 +73,59 @@ class Members:
         if member is not None:
             self._rounds.presence_changed(member)
 
-    def saw_newer_copy(self, report: msg.LearnerReport) -> bool:
-        """Whether a process has seen more of the run than this syncer has. If so, refuse it.
+    def tell_refused(
+        self, name: str, process: str, incarnation: int, reason: Reason, final: bool = True
+    ) -> None:
+        """Send a refusal to a process. If it is `final`, the process should stop asking."""
+        news = refusal_for(self.state, name, process, incarnation, reason, final)
+        self.out.add(fx.Send(news, reason))
 
-        A version is saved before it is announced, so a restart can't cause this. The syncer must
-        have been started from a backup, or from the old copy of a run that was moved. Only the
-        operator knows which, so the learner keeps training its newer model, and the status asks the
-        operator to decide.
+    def begin_life(self, record: Record) -> None:
+        """Make a learner a member, now that the record of its new life is on disk."""
+        state, fields = self.state, record.fields
+        name, process = fields["learner"], fields["process"]
+        incarnation = int(fields["incarnation"])
+        old = state.roster.members.get(name)
+        if old is not None and old.incarnation < incarnation:
+            self._replace(old, process)
+        length_before = self._workload.length()
+        self.out.apply(record.kind, fields)
+        member = state.roster.current(name, incarnation)
+        if member is None:  # a newer life has already begun under this name
+            reason = Reason(REPLACED, f"a newer process has joined as {name}")
+            self.tell_refused(name, process, incarnation=0, reason=reason)
+            return
+        self.out.note("joined", f"{name} joined")
+        self.confirm_join(member)
+        # The user may start a site of a finished run again, with more epochs in its config.
+        if state.phase == ENDED and self._workload.length() > length_before:
+            self._phases.reopen(f"{name}'s config has become longer")
+        for warned, warning in self._workload.on_join(member, self.out).items():
+            state.roster.members[warned].warning = warning
+        if state.phase == SUSPENDED:  # the run was suspended while the record was being written
+            self.suspended()
 
-        The process stays refused even if other learners advance this copy past it, because the two
-        copies have diverged: version 50 of one is not version 50 of the other.
-        """
-        state, name = self.state, report.learner
-        known = state.from_newer_copy.get(name)
-        is_known = known is not None and known.process == report.process
-        versions = total(max(0, fragment.version) for fragment in state.fragments)
-        is_ahead = report.epoch > state.epoch or report.versions > versions
-        if not is_known and not is_ahead:
-            return False
-        remember(state.from_newer_copy, name, Rival(report.process, state.now_s, state.now_s))
-        reason = Reason(OLD_COPY, sentence(OLD_COPY, [name]))
-        self._tell_refused(name, report.process, report.incarnation, reason, final=False)
-        if not is_known and name not in state.guests:  # a guest may be lying
-            self.out.note(reason.code, reason.sentence)
-        return True
+    def _replace(self, old: Member, process: str) -> None:
+        """End the old member's life, because `process` has joined under its name."""
+        if old.state == LEFT and old.name not in self.state.guests:
+            # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
+            # which could close every round early by leaving and rejoining.
+            self._rounds.merge_work_of([old.name])
+            self._workload.finish_data(old, with_ordered=True, out=self.out)
+        self.state.rivals.pop(old.name, None)  # any dispute over the name is settled
+        reason = self._clean_up_life(old, REPLACED, f"process {process} joined under its name")
+        self.tell_refused(old.name, old.process, old.incarnation, reason)
+        self.out.add(fx.Close(old.name, old.process, reason))
 
-    def wants_to_join(self, report: msg.LearnerReport) -> None:
-        """Handle a report from a process that isn't a member, or doesn't know yet that it is."""
-        name, state = report.learner, self.state
-        is_new_process = not report.incarnation and state.processes.get(name) != report.process
-        may_resume = name not in state.guests and report.layout == self.run.layout
-        if report.resumes and is_new_process and may_resume:
-            self._phases.resume()
-        reason = self._refusal(report)
-        old = state.roster.present(name)
-        is_acceptable = reason is None or reason.code == FINISHING
-        if is_acceptable and old and old.state == AWAY and old.process != report.process:
-            # The site was restarted, so its old process won't come back. Don't keep waiting for
-            # that process's last work.
-            if state.phase == FINISHING:
-                self._end_absent_life(old, "a new process has started there")
-                return
-            if old.has_stopped:
-                self._end_absent_life(old, "a new process has started there")
-        if reason is not None:
-            self._reject(report, reason)
-            return
-        member = state.roster.present(name)
-        if member and member.process == report.process and report.incarnation < member.incarnation:
-            # It is already a member, but hasn't heard so yet.
-            self._confirm_join(member)
-            return
-        if report.incarnation:
-            # Only a process without a life may ask for one. Otherwise a duplicate of a learner's
-            # goodbye message would make the learner rejoin.
-            self._reject(
-                report, Reason(LIFE_OVER, "the run has given up on this process: join again")
-            )
-            return
-        if member is not None and self._keeps_its_name(member, report):
-            return
-        if state.asking.get(name) == report.process:
-            return  # its new life is being written to disk, and it asks again every beat
-        self._admit(report)
+    def confirm_join(self, member: Member) -> None:
+        """Tell a process that it has joined. It may have been told before."""
+        member.heard_s = self.state.now_s
+        self.out.notify([member.name])
+        if self.came_back(member):
+            self._rounds.presence_changed(member)
+            self._rounds.close_and_call()
 
-    def _admit(self, report: msg.LearnerReport) -> None:
-        """Write the record of a new life, if the site's job fits the run. `begin_life` follows."""
-        state, name = self.state, report.learner
-        match self._workload.admit(report):
-            case Rejection(reason=reason, stops_all=True):
-                self._tell_refused(name, report.process, report.incarnation, reason)
-                self._stop_all_sites(reason)
-            case Rejection(reason=reason):
-                self._reject(report, reason)
-            case dict() as job_fields:
-                state.incarnation += 1
-                state.asking[name] = report.process
-                fields = {
-                    "learner": name,
-                    "process": report.process,
-                    "incarnation": str(state.incarnation),
-                }
-                if name in state.guests:
-                    fields["guest"] = "yes"
-                reason = Reason("hello", f"{name} joins")
-                self.out.record("incarnation", fields | job_fields, reason, wait=True)
+    # ------------------------------------------------------------ stopping sites
 
     def check_batches(self, member: Member) -> None:
         """Stop one site, or all of them, if sites turn out to train on the same batches."""
@@ -181,7 +133,7 @@ class Members:
         if rejection is None:
             return
         if rejection.stops_all:
-            self._stop_all_sites(rejection.reason)
+            self.stop_all_sites(rejection.reason)
         else:
             self._stop(self.state.roster.members[rejection.site], rejection.reason)
 
@@ -198,14 +150,14 @@ class Members:
             self._tell_to_exit(Reason(SUSPENDED, why), state.trusted())
             return
         self._stop(member, reason)
-        if reason.code == STALLED:
+        if reason.code == STALLED:  # unlike a site that hangs, it won't be restarted
             self.gave_up(ev.GaveUp(member.name))
 
     def suspended(self) -> None:
         """Tell all members to exit, because the run is suspended."""
-        self._tell_to_exit(self._suspension_reason(), self.state.roster.everybody())
+        self._tell_to_exit(self.suspension_reason(), self.state.roster.everybody())
 
-    def _suspension_reason(self) -> Reason:
+    def suspension_reason(self) -> Reason:
         """Why a site has to exit while the run is suspended."""
         return Reason.of(SUSPENDED, problems.SiteSuspended(self.state.why))
 
@@ -216,128 +168,19 @@ class Members:
             self._schedule_life_end(member, self.state.now_s)
         self.release_settled()
 
-    def _stop_all_sites(self, reason: Reason) -> None:
+    def stop_all_sites(self, reason: Reason) -> None:
         """Stop all trusted sites. The reason is kept for the status and for latecomers."""
-        self.state.stopped_why, self.state.stopped_problem = reason.sentence, reason.encoded_problem
+        self.state.stopped_why = reason.sentence
+        self.state.stopped_problem = reason.encoded_problem
         for member in self.state.trusted():
             self._stop(member, reason)
 
     def _stop(self, member: Member, reason: Reason, code: str = LOST) -> None:
         """End a member's life, tell its process why, and don't let that process join again."""
         self.state.bar(member, reason)
-        self._tell_refused(member.name, member.process, member.incarnation, reason)
-        member.report = replace(member.report, is_done=False)
+        self.tell_refused(member.name, member.process, member.incarnation, reason)
+        member.report = replace(member.report, is_done=False)  # its loop hasn't reached its end
         self._depart(member, code, reason.sentence, self.state.now_s, missing_why=WAS_STOPPED)
-
-    def _refusal(self, report: msg.LearnerReport) -> Reason | None:
-        """Why a process can't take part; None if it can."""
-        name, state = report.learner, self.state
-        present = state.roster.present(name)
-        if not is_name(name):
-            text = f"{name[:LONGEST_NAME]!r} can't be a site's name: use letters, digits, - and _"
-            return Reason("malformed", text)
-        if report.layout != self.run.layout:
-            return Reason(
-                "layout",
-                f"{name}'s model doesn't match this run's ({report.layout}, {self.run.layout}): "
-                "the architecture or the frozen parameters differ",
-            )
-        if reason := state.why_stopped(name, report.process):
-            return reason
-        if state.stopped_why and self._workload.is_listed(name):
-            # This site was started with the others, but was still loading when they were stopped.
-            return Reason("stopped", state.stopped_why, state.stopped_problem)
-        is_member = present is not None and present.process == report.process
-        has_old_life = present is not None and 0 < report.incarnation < present.incarnation
-        if state.was_replaced(name, report.process) or (has_old_life and not is_member):
-            return Reason(REPLACED, f"a newer process has joined as {name}")
-        if state.phase == SUSPENDED:
-            return self._suspension_reason()
-        if state.phase == FINISHING and not is_member:
-            text = "the run is ending: you will get its final model"
-            return Reason(FINISHING, text)
-        return self._workload.why_no_length(report)
-
-    def _keeps_its_name(self, member: Member, report: msg.LearnerReport) -> bool:
-        """Whether the member keeps its name when another process asks for it. If so, refuse that
-        one.
-
-        The refusal is only final once the member has reported a full beat after the request. Until
-        then the member may be dead, with its last messages still on their way.
-        """
-        state, beat_s = self.state, self.settings.beat_s
-        if member.state == AWAY:
-            return False
-        rival = state.rivals.get(member.name)
-        if rival is None or rival.process != report.process:
-            rival = Rival(report.process, asked_s=state.now_s)
-            state.rivals[member.name] = rival
-        is_alive = member.heard_s >= rival.asked_s + beat_s
-        if not is_alive and state.now_s > rival.asked_s + MAX_SILENT_BEATS * beat_s:
-            return False
-        if is_alive:
-            rival.refused_s = state.now_s
-        reason = Reason(DISPUTED, sentence(DISPUTED, [member.name]))
-        self._tell_refused(member.name, report.process, report.incarnation, reason, final=is_alive)
-        self.out.note(reason.code, reason.sentence)
-        return True
-
-    def _reject(self, report: msg.LearnerReport, reason: Reason) -> None:
-        """Refuse a request to join, and tell the process whether it is worth asking again."""
-        final = reason.code not in (FINISHING, LIFE_OVER, NO_LENGTH_YET)
-        self._tell_refused(report.learner, report.process, report.incarnation, reason, final)
-        self.out.refuse(report.learner, reason.code, reason.sentence)
-
-    def _tell_refused(
-        self, name: str, process: str, life: int, reason: Reason, final: bool = True
-    ) -> None:
-        """Send a refusal to a process. If it is `final`, the process should stop asking."""
-        news = refusal_for(self.state, name, process, life, reason, final)
-        self.out.add(fx.Send(news, reason))
-
-    def begin_life(self, record: Record) -> None:
-        """Make a learner a member, now that the record of its new life is on disk."""
-        state, fields = self.state, record.fields
-        name, process = fields["learner"], fields["process"]
-        incarnation = int(fields["incarnation"])
-        old = state.roster.members.get(name)
-        if old is not None and old.incarnation < incarnation:
-            self._replace(old, process)
-        length_before = self._workload.length()
-        self.out.apply(record.kind, fields)
-        member = state.roster.current(name, incarnation)
-        if member is None:  # a newer life has already begun under this name
-            reason = Reason(REPLACED, f"a newer process has joined as {name}")
-            self._tell_refused(name, process, 0, reason)
-            return
-        self.out.note("joined", f"{name} joined")
-        self._confirm_join(member)
-        if state.phase == ENDED and self._workload.length() > length_before:
-            self._phases.reopen(f"{name}'s config has become longer")
-        for warned, warning in self._workload.on_join(member, self.out).items():
-            state.roster.members[warned].warning = warning
-        if state.phase == SUSPENDED:  # the run was suspended while the record was being written
-            self.suspended()
-
-    def _replace(self, old: Member, process: str) -> None:
-        """End the old member's life, because `process` has joined under its name."""
-        if old.state == LEFT and old.name not in self.state.guests:
-            # Merge the old life's remaining work now, or it would be dropped. Not for a guest,
-            # which could close every round early by leaving and rejoining.
-            self._rounds.merge_work_of([old.name])
-            self._workload.finish_data(old, with_ordered=True, out=self.out)
-        self.state.rivals.pop(old.name, None)
-        reason = self._wind_up_life(old, REPLACED, f"process {process} joined under its name")
-        self._tell_refused(old.name, old.process, old.incarnation, reason)
-        self.out.add(fx.Close(old.name, old.process, reason))
-
-    def _confirm_join(self, member: Member) -> None:
-        """Tell a process that it has joined. It may have been told before."""
-        member.heard_s = self.state.now_s
-        self.out.notify([member.name])
-        if self.came_back(member):
-            self._rounds.presence_changed(member)
-            self._rounds.close_and_call()
 
     # ------------------------------------------------------------ live and away
 
@@ -397,7 +240,8 @@ class Members:
         self._depart(member, LEFT, why, self.state.now_s, missing_why=why)
         if member.report.is_done:
             sent = min(unmerged.sent_step(member, fragment) for fragment in self.state.fragments)
-            self._workload.on_loop_end(member, max(0, member.step - sent), self.out)
+            num_unsent_steps = max(0, member.step - sent)
+            self._workload.on_loop_end(member, num_unsent_steps, self.out)
         self._schedule_life_end(member, self.state.now_s)
         staying = [other.name for other in self.state.roster.everybody()]
         if not self.state.has_trusted(staying):  # there won't be another round
@@ -411,15 +255,15 @@ class Members:
             self.out.refuse(name, "still_here", f"{name} hasn't left the run yet")
             return
         if member is not None and self.state.phase != ENDED:  # its goodbye was lost
-            self._end_absent_life(member, "its loop has ended")
-        self._workload.on_command(event, member is not None, self.out)
+            self.end_absent_life(member, "its loop has ended")
+        self._workload.on_command(event, was_member=member is not None, out=self.out)
 
     def listed(self, event: ev.SitesListed) -> None:
         """Record which sites `atoll up` is starting, and resume the run if it is suspended."""
         self._workload.on_command(event, was_member=False, out=self.out)
         self._phases.resume(may_have_ended=event.continues)
 
-    def _end_absent_life(self, member: Member, why: str) -> None:
+    def end_absent_life(self, member: Member, why: str) -> None:
         """End the life of a learner that is away.
 
         If the learner had stopped training and was sending its last work, as on a spot machine that
@@ -441,7 +285,7 @@ class Members:
         `why` goes into the log. If the site is expected back, the status shows that it has been
         missing since `since_s`, with `missing_why` as the reason.
         """
-        reason = self._wind_up_life(member, code, why)
+        reason = self._clean_up_life(member, code, why)
         if code == LOST:
             self.out.add(fx.Close(member.name, member.process, reason))
         fields = {
@@ -451,7 +295,9 @@ class Members:
             "tokens": str(member.tokens),
             "step": str(member.step),
         }
-        fields |= self._workload.on_departure(member, code == LEFT, missing_why, since_s, self.out)
+        fields |= self._workload.on_departure(
+            member, has_left=code == LEFT, why=missing_why, since_s=since_s, out=self.out
+        )
         self.out.record("departed", fields, reason, wait=False)
         if code == LEFT:
             self._rounds.count_unmerged(member)
@@ -467,7 +313,7 @@ class Members:
             return
         if member is not None:
             self._depart(member, LOST, RETIRED, member.since_s, missing_why=RETIRED)
-        self._workload.on_command(event, member is not None, self.out)
+        self._workload.on_command(event, was_member=member is not None, out=self.out)
 
     def gave_up(self, event: ev.GaveUp) -> None:
         """Handle a site that has failed for good. It still counts as missing, but isn't awaited."""
@@ -476,19 +322,19 @@ class Members:
             return
         if member is not None:
             self._depart(member, LOST, GAVE_UP, state.now_s, missing_why=GAVE_UP)
-        self._workload.on_command(event, member is not None, self.out)
+        self._workload.on_command(event, was_member=member is not None, out=self.out)
 
-    def _wind_up_life(self, member: Member, code: str, why: str) -> Reason:
+    def _clean_up_life(self, member: Member, code: str, why: str) -> Reason:
         """Log that a life ends, and drop its waiting work unless it `LEFT`. Returns the reason.
 
         The caller changes the roster, by applying a record.
         """
         name, incarnation = member.name, member.incarnation
-        reason = Reason(code, f"{name} {ENDED_BY[code]}: {why}")
+        reason = Reason(code, f"{name} {WORDS_FOR_END[code]}: {why}")
         if code != LEFT:
-            self._rounds.drop_pseudo_gradients_of(name, code, f"the site {ENDED_BY[code]}: {why}")
+            self._rounds.intake.drop_all_of(name, code, f"the site {WORDS_FOR_END[code]}: {why}")
         if incarnation == self.state.initialiser_life:
-            self._phases.release_initialiser()
+            self._phases.release_initialiser()  # another learner has to send the initial weights
         self.out.add(fx.Note(reason))
         return reason
 
@@ -521,8 +367,8 @@ class Members:
                 # Its remaining work is still waiting for a merge, but others may have its data now.
                 self._workload.free_data(member)
             elif member.state == AWAY and (state.roster.is_anybody_here or state.phase == ENDED):
-                self._end_absent_life(member, f"it was away for {max_away_s:g} s")
-            elif member.state == AWAY:
+                self.end_absent_life(member, f"it was away for {max_away_s:g} s")
+            elif member.state == AWAY:  # so is everybody else: check again later
                 heapq.heappush(state.life_ends, (state.now_s + max_away_s, incarnation, name))
 
     def restarted(self) -> None:

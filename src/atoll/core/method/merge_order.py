@@ -1,4 +1,4 @@
-"""Builds the order for one merge, from the pseudo-gradients that a round has collected.
+"""Builds the instruction for one merge, from the pseudo-gradients that a round has collected.
 
 `Rounds` calls `merge_order` when a round closes, and the syncer's driver carries out the resulting
 `Merge`. Each pseudo-gradient becomes one *term* of the merge, which has
@@ -45,19 +45,21 @@ def merge_order(
         weight_to_come = _weight_to_come(state, settings, fragment, pseudo_gradients)
         weighed = Weighed(with_room_left(terms, weight_to_come), leads=())
 
-    merged_tokens, spent, credited = fragment.merged_tokens, fragment.spent, []
+    merged_tokens = fragment.merged_tokens
+    spent = fragment.spent  # how much of the run's length is merged into this fragment
+    credited = []
     for term in weighed.terms:
         member = state.roster.members[term.learner]
         # Bad work is only detected during the merge, after its tokens have been counted. To make up
         # for that, the learner's next pseudo-gradient isn't counted. Otherwise one broken or lying
         # learner out of eight would use up an eighth of the run's length.
-        if member.outliers:
+        if member.outliers:  # its previous pseudo-gradient disagreed with the others' work
             credited.append(replace(term, credit=Credit(seat=0, work=0.0)))
             continue
         num_tokens = _tokens_to_count(state, member, capped[member.name])
-        if term.counts:
+        if term.counts:  # the fraction that counts is 0 if its dataset is far ahead of its share
             merged_tokens = capped_sum(merged_tokens, num_tokens)
-        credit = None
+        credit = None  # the work of guests (untrusted learners) doesn't shorten the run
         if state.joined_as_trusted(member.name) and member.name not in state.guests:
             credit = workload.credit(term, num_tokens)
             spent = capped_sum(spent, round(credit.work))
@@ -103,7 +105,7 @@ def _weight_to_come(
     it could claim many tokens, send nothing, and so scale down the others' work.
     """
     if settings.unmerged == "drop":
-        return 0.0
+        return 0.0  # work that misses a merge never arrives
     quorum_step_s = timing.quorum_step_s(state, settings)
     sync_interval = settings.interval_steps(fragment.version, state.interval.steps)
     trusted = [each for name, each in pseudo_gradients.items() if name not in state.guests]

@@ -54,6 +54,7 @@ def news_for(
     fates = fates_of(state, settings, member)
     # If a pseudo-gradient was refused, its round may still want another one: repeat the call.
     to_repeat = {fate.fragment for fate in fates}
+    # Also repeat the calls for the last work of a run, until that work has arrived.
     to_repeat |= {each.number for each in state.fragments if ending.is_called(each, member)}
     fragments = [
         _fragment_news(state, fragment, member, settings)
@@ -81,7 +82,7 @@ def news_for(
 
 
 def refusal_for(
-    state: MethodState, name: str, process: str, life: int, reason: Reason, final: bool
+    state: MethodState, name: str, process: str, incarnation: int, reason: Reason, final: bool
 ) -> msg.News:
     """The message that tells a process why it can't take part. If `final`, it should give up."""
     return msg.News(
@@ -89,7 +90,7 @@ def refusal_for(
         number=state.number,
         learner=name,
         process=process,
-        incarnation=life,
+        incarnation=incarnation,
         phase=state.phase,
         why=reason.sentence,
         refused=reason.code,
@@ -102,17 +103,27 @@ def _fragment_news(
     state: MethodState, fragment: Fragment, member: Member, settings: ProtocolSettings
 ) -> msg.FragmentNews:
     """A fragment's newest version, the learner's last merged work in it, and any open call."""
-    merged_number, merged_in = 0, -1
-    call, tau = 0, 1
-    last_merged, round = fragment.marks.get(member.name), fragment.round
+    merged_number, merged_in = 0, -1  # nothing is merged since the learner last joined
+    last_merged = fragment.marks.get(member.name)
     if last_merged is not None and last_merged.incarnation == member.incarnation:
         merged_number, merged_in = last_merged.number, last_merged.version
+
+    # `call` is the number of the calling round, and `tau` is how many steps that round may take.
+    round = fragment.round
     if round and (round.awaits(member.name) or guests.is_called(state, fragment, member)):
         call, tau = round.number, min(round.tau, settings.H)  # learners refuse a tau above H
-    elif ending.is_called(fragment, member):
+    elif ending.is_called(fragment, member):  # the run is ending, and wants the last work
         call, tau = fragment.round_number, settings.H
+    else:
+        call, tau = 0, 1  # no call
     return msg.FragmentNews(
-        fragment.number, fragment.version, fragment.digest, merged_number, merged_in, call, tau
+        fragment=fragment.number,
+        version=fragment.version,
+        digest=fragment.digest,
+        merged_number=merged_number,
+        merged_in=merged_in,
+        call=call,
+        tau=tau,
     )
 
 
@@ -124,18 +135,19 @@ def fates_of(
     Only those that won't be merged, or must be uploaded again, get a fate. A merged pseudo-gradient
     is reported together with the version that contains it.
     """
-    fates, sending = [], member.report.sending
-    for index, pseudo_gradient in enumerate((*sending, *member.report.sent)):
+    fates = []
+    uploads = [(each, False) for each in member.report.sending]
+    uploads += [(each, True) for each in member.report.sent]
+    for pseudo_gradient, is_sent in uploads:
         fragment = state.fragments[pseudo_gradient.fragment]
         if fragment.has_merged(pseudo_gradient.id) or fragment.has(pseudo_gradient.id):
-            continue
+            continue  # it is merged, or is here and waits for its merge
         why = refusal(pseudo_gradient, fragment, member, settings)
-        is_sent = index >= len(sending)
         if why is None and not is_sent:
             continue  # the upload is still in progress
         if why is None:  # the upload was lost, for example in a syncer restart
             why = Reason(msg.WANTED, "its bytes are not here")
-        elif why.code == "dropped":
+        elif why.code == "dropped":  # give the original reason for the drop
             why = member.dropped_why[pseudo_gradient.fragment]
         text = why.sentence[:LONGEST_SENTENCE]
         fates.append(msg.Fate(pseudo_gradient.id.number, pseudo_gradient.fragment, why.code, text))

@@ -72,7 +72,7 @@ class Phases:
             if all(fragment.final for fragment in state.fragments):
                 self._end()
         elif state.phase == SUSPENDED and state.stop is not None and state.stop.cause == "stopped":
-            self._end()
+            self._end()  # the user has stopped a suspended run for good
 
     def _why_stop(self) -> Stop | None:
         """Why the run should start ending now; None if it should continue."""
@@ -89,7 +89,7 @@ class Phases:
         elif self._has_version_0:
             self._propose(TRAINING, "the initial weights are saved")
         else:
-            if self.state.initialise_at_s == NEVER:
+            if self.state.initialise_at_s == NEVER:  # there is no deadline, so nobody is asked
                 self._choose_initialiser()
             self._choose_helpers()
 
@@ -101,7 +101,9 @@ class Phases:
         """After the last merge: end or suspend the run, or train again if work was lost."""
         state = self.state
         assert state.stop is not None, "a run only ends for a reason"
-        ending = self._workload.judge(state.stop, may_retry=state.spent > state.retried_at)
+        # Only train again if the previous such attempt got something merged, or it would never end.
+        has_progressed = state.spent > state.retried_at
+        ending = self._workload.judge(state.stop, may_retry=has_progressed)
         if ending is None:
             state.retried_at = state.spent
             self.reopen("work was lost at the end of the run, so the sites make up for it")
@@ -116,7 +118,8 @@ class Phases:
         fields = {"phase": phase, "why": why, "budget": str(self._workload.length())}
         if self.state.phase == INITIAL:
             fields["initialiser"] = self.state.initialiser
-        self.out.record("phase", fields | facts, Reason(phase if wait else "reopened", why), wait)
+        code = phase if wait else "reopened"  # only `reopen` doesn't wait
+        self.out.record("phase", fields | facts, Reason(code, why), wait)
 
     def entered(self) -> None:
         """Start the phase whose record is now on disk, and notify the learners."""
@@ -124,7 +127,8 @@ class Phases:
         text = f"ending the run: {state.why}" if state.phase == FINISHING else state.why
         self.out.note(state.phase, text)
         self.out.notify(state.roster.members)
-        state.initialise_at_s, state.helpers = NEVER, []
+        state.initialise_at_s = NEVER  # nobody is asked for version 0 any more
+        state.helpers = []
         if state.phase == TRAINING and any(member.step for member in state.roster.live()):
             self._rounds.call_due()  # fragments have become due while version 0 was on its way
         if state.phase == FINISHING:
@@ -149,15 +153,17 @@ class Phases:
             if may_have_ended and state.outcome == "incomplete":
                 self.reopen("its sites were started again")
         elif state.stop is not None and state.stop.cause != "stopped":
-            # A run that is finishing because its data is trained should just finish.
-            state.is_resumed = state.stop.cause != "trained" or state.phase == SUSPENDED
+            # The run is suspended or about to be, and not because the user has stopped it. But a
+            # run that is finishing because its data is trained should just finish.
+            is_completing = state.stop.cause == "trained" and state.phase != SUSPENDED
+            state.is_resumed = not is_completing
             self._reopen_if_resumed()
 
     def _reopen_if_resumed(self) -> None:
         """Go back to training after `resume`, once no other phase is being written to disk."""
         state = self.state
         if state.is_resumed and not state.proposed and state.phase in (FINISHING, SUSPENDED):
-            state.retried_at = -1
+            state.retried_at = -1  # allow a new attempt to make up for lost work (see `_end`)
             self.reopen("its sites were started again")
 
     def reopen(self, why: str) -> None:
@@ -177,12 +183,15 @@ class Phases:
         state = self.state
         state.proposed = ""
         self.release_initialiser()
-        state.initialiser, state.restarted_s = "", state.now_s
+        state.initialiser = ""
+        state.restarted_s = state.now_s
         if state.phase in (FINISHING, ENDED) and state.stop is None:
             # The logs of Atoll 0.6 have neither the cause nor the outcome, so reconstruct them.
             state.stop = Stop("stopped", state.why)
-            if state.phase == ENDED and (ending := self._workload.judge(state.stop, False)):
-                state.outcome = ending.outcome
+            if state.phase == ENDED:
+                ending = self._workload.judge(state.stop, may_retry=False)
+                if ending is not None:
+                    state.outcome = ending.outcome
         is_longer = self.run.budget > 0 and self._workload.length() > state.budget
         if state.phase in (FINISHING, ENDED) and is_longer:
             new = f"{self.run.budget:,} {self.run.unit}"

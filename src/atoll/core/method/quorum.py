@@ -7,8 +7,9 @@ version.
 
 **A round closes** as soon as one of these is true:
 
-1. K learners have answered, and no other is waited for. Learners with no work in any recent version
-   aren't waited for, or a learner that never sends anything would delay every round.
+1. K learners (the fewest that a merge needs) have answered, and no other is waited for. Learners
+   with no work in any recent version aren't waited for, or a learner that never sends anything
+   would delay every round.
 2. `grace_s` has passed since the *quorum* was reached: K learners that together have at least half
    of the expected tokens. K is 1 by default, so without the token requirement one fast learner
    would close every round alone.
@@ -74,6 +75,16 @@ class Round:
     called_steps: dict[str, int] = field(default_factory=dict)
     """The step at which each learner was called."""
 
+    @property
+    def has_enough(self) -> bool:
+        """Whether as many learners have answered as a merge needs."""
+        return self.enough_s < NEVER
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether enough learners have answered, with enough of the expected tokens."""
+        return self.quorum_s < NEVER
+
     def needs_more_steps(self, members: Mapping[str, Member]) -> bool:
         """Whether a missing learner hasn't yet taken enough steps to be able to answer.
 
@@ -122,18 +133,18 @@ class Round:
 
     def over_s(self) -> float:
         """When the round will close if nothing changes; 0 means immediately."""
-        if self.enough_s == NEVER:
+        if not self.has_enough:
             return self.deadline_s
         if not self.missing:
             return 0.0
-        if self.quorum_s < NEVER:
+        if self.has_quorum:
             return min(self.quorum_s + self.grace_s, self.deadline_s)
         return min(self.enough_s + self.longest_grace_s, self.deadline_s)
 
     def why(self, now_s: float) -> Reason:
         """What the round is waiting for, or why it is closing."""
         num_arrived, is_over = len(self.arrived), now_s >= self.over_s()
-        if self.enough_s == NEVER:
+        if not self.has_enough:
             text = f"{num_arrived} of {self.needed} required sites have sent their work"
             if is_over:
                 return Reason(ABANDONED, f"a round ended without a merge: {text}")
@@ -142,8 +153,8 @@ class Round:
             return Reason("all_in", f"all {num_arrived} sites have sent their work")
         sent = f"{num_arrived} of {len(self.expected)} sites have sent their work"
         if is_over:
-            code = THIN if self.quorum_s == NEVER else "grace_over"
+            code = "grace_over" if self.has_quorum else THIN
             return Reason(code, f"{sent}, and the others ran out of time")
-        if self.quorum_s == NEVER:
+        if not self.has_quorum:
             return Reason("share", f"{sent}, with less than half of the tokens")
         return Reason("grace", sent)

@@ -1,9 +1,9 @@
 """Handles a `LearnerReport`, which is by far the syncer's most frequent event.
 
 A learner reports after every step, and at least every `beat_s`. A report from a process that hasn't
-joined yet is a request to join, and goes to `members.py`. A member's report is first validated.
-Then its step and token counts are stored, which may open or close rounds. Finally the syncer acts
-on what the learner asks for, such as more data.
+joined yet is a request to join, and goes to `join_requests.py`. The report of a *member*, a learner
+that has joined, is first validated. Then its step and token counts are stored, which may open or
+close rounds. Finally the syncer acts on what the learner asks for, such as more data.
 
 Reports can arrive out of order. An outdated report only shows that the learner is alive.
 """
@@ -14,6 +14,7 @@ from atoll.core import messages as msg
 from atoll.core.bounded import BEYOND_COUNT
 from atoll.core.events import NEVER
 from atoll.core.method import intervals, stalls
+from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.members import Members
 from atoll.core.method.roster import Member
 from atoll.core.method.rounds import Rounds
@@ -27,7 +28,7 @@ MOST_STEPS_AHEAD = 2
 class Reports:
     """Passes each part of a report to the rounds, the members or the workload."""
 
-    def __init__(self, rounds: Rounds, members: Members):
+    def __init__(self, rounds: Rounds, members: Members, join_requests: JoinRequests):
         self.settings = rounds.settings
         self.run = rounds.run
         self.state = rounds.state
@@ -35,17 +36,18 @@ class Reports:
         self._workload = rounds.workload
         self._rounds = rounds
         self._members = members
+        self._join_requests = join_requests
 
     def handle(self, report: msg.LearnerReport) -> None:
         """Handle a report from any process, whether or not it has joined."""
         if defect := self._why_malformed(report):
             self._out.refuse(report.learner, "malformed", defect)
             return
-        if self._members.saw_newer_copy(report):
+        if self._join_requests.refuse_if_from_newer_copy(report):
             return
         member = self.state.roster.current(report.learner, report.incarnation)
         if member is None or member.process != report.process:
-            self._members.wants_to_join(report)
+            self._join_requests.handle(report)
         else:
             self._from_member(member, report)
 
@@ -53,18 +55,26 @@ class Reports:
         """Handle a report from a learner that has joined."""
         member.heard_s = self.state.now_s
         is_back = self._members.came_back(member)
-        is_newer = report.number > member.report.number
-        has_stepped = is_newer and report.step > member.step and report.tokens >= member.tokens
-        is_first_step, had_stopped = has_stepped and not member.step, member.has_stopped
-        if is_newer:
-            member.report = report
+        if report.number > member.report.number:
+            self._apply_report(member, report, is_back)
+        else:
+            self._note_outdated_report(member, report, is_back)
+
+    def _apply_report(self, member: Member, report: msg.LearnerReport, is_back: bool) -> None:
+        """Handle a member's newest report. `is_back` says whether the member had been away."""
+        has_stepped = report.step > member.step and report.tokens >= member.tokens
+        is_first_step = has_stepped and not member.step
+        had_stopped = member.has_stopped
+        member.report = report
 
         # Update the learner's counts first, or rounds would expect too few tokens from it.
         if has_stepped:
             self._count_steps(member)
-        elif member.has_stopped:
+        elif member.has_stopped:  # the tokens of its last step may be reported after that step
             self.state.count_tokens(member, report.tokens, report.step)
-        has_new_state = (is_newer and self._update_busy(member)) or is_back
+
+        is_busy_changed = self._update_busy(member)
+        has_new_state = is_busy_changed or is_back
         if has_new_state or is_first_step:
             self._rounds.presence_changed(member)
         self._advance_rounds(member, has_stepped, has_new_state)
@@ -72,21 +82,40 @@ class Reports:
         has_stopped_or_resumed = member.has_stopped != had_stopped
         if is_back or has_stopped_or_resumed or self._needs_news(member, has_stepped):
             self._out.notify([member.name])
-        if is_newer:
-            self._act_on_report(member, has_stepped)
+        self._act_on_report(member, has_stepped)
+
+    def _note_outdated_report(
+        self, member: Member, report: msg.LearnerReport, is_back: bool
+    ) -> None:
+        """Handle a report that a newer one has overtaken. It can still end a member's absence."""
+        if member.has_stopped:
+            self.state.count_tokens(member, report.tokens, report.step)
+        if is_back:
+            self._rounds.presence_changed(member)
+        self._advance_rounds(member, has_stepped=False, has_new_state=is_back)
+        if is_back or self._needs_news(member, has_stepped=False):
+            self._out.notify([member.name])
 
     def _count_steps(self, member: Member) -> None:
         """Store the step and token counts from a learner's newest report."""
         report, num_steps = member.report, member.report.step - member.step
         self.state.count_tokens(member, report.tokens, report.step)
-        member.step, member.step_s, member.stepped_s = report.step, report.step_s, self.state.now_s
+        member.step = report.step
+        member.step_s = report.step_s
+        member.stepped_s = self.state.now_s
         self._workload.on_step(member, num_steps)
 
     def _advance_rounds(self, member: Member, has_stepped: bool, has_new_state: bool) -> None:
-        """Update the progress and the timing, and close or call the rounds that this affects."""
+        """Update the progress and the timing, and open or close the rounds that this affects.
+
+        `has_new_state` says whether the member has just become live or busy. An open round may then
+        have nobody left to wait for.
+        """
         state, workload = self.state, self._workload
         self._rounds.count_unmerged(member)
-        is_due = has_stepped and state.schedule.report(member.name, member.step)
+        is_due = False  # whether the new steps may have made a fragment due for its next round
+        if has_stepped:
+            is_due = state.schedule.report(member.name, member.step)
         workload.refresh_orders(self._out)
         may_call_now = intervals.update(state, self.settings, self.run, workload, self._out)
         if has_new_state:
@@ -100,7 +129,8 @@ class Reports:
         That is needed if it hasn't acknowledged the last message, or if it has taken a step and
         needs the run's progress for its learning rate. It happens at most once per `beat_s`.
         """
-        is_unacknowledged = member.heard(self.state.epoch) < member.told
+        last_received, last_sent = member.heard(self.state.epoch), member.told  # message numbers
+        is_unacknowledged = last_received < last_sent
         is_beat_over = self.state.now_s >= member.told_s + self.settings.beat_s
         return (is_unacknowledged or has_stepped) and is_beat_over
 
@@ -112,7 +142,7 @@ class Reports:
         """
         state, is_leaving = self.state, bool(member.report.leaving)
         self._workload.hand_out_data(member, self._out)
-        self._rounds.check_pseudo_gradients(member)
+        self._rounds.intake.check_announced(member)
         self._members.check_batches(member)
         if state.joined_as_trusted(member.name) and not is_leaving:
             stalls.note_report(state, self.settings, self._workload, member, has_stepped)

@@ -1,8 +1,9 @@
 """Runs the syncer's rounds: asks for pseudo-gradients, has them merged, and publishes the result.
 
 The model is split into fragments. To *call* a fragment is to ask the live learners for their
-pseudo-gradients of it: the changes that their training has made. Each fragment goes through these
-stages, independently of the others:
+pseudo-gradients of it: the changes that their training has made. A merge needs those of K trusted
+learners (`guests` are the untrusted ones). Each fragment goes through these stages, independently
+of the others:
 
     at rest          until the fragment is due, and is called               `call_due`
     a round is open  until enough learners have answered, or time runs out  `_close_if_over`
@@ -11,16 +12,8 @@ stages, independently of the others:
 No tensors are handled here. A closed round becomes a `Merge` effect (`merge_order.py`), which the
 syncer's driver carries out and answers with a `Merged` event.
 
-**A late pseudo-gradient isn't lost.** An example: a, b and c are called for round 12. The round
-closes without c, so version 5 has the work of a and b. A moment later, c's pseudo-gradient 30
-arrives. It is kept as a *fallback*, and then
-
-    round 13 closes with nothing new from c   number 30 is merged with the others' pseudo-gradients
-    or c sends number 31 for round 13         31 includes all the work of 30, so 30 is dropped
-
-**Whether a pseudo-gradient may be merged** (`admission.py`) is checked when the learner announces
-it (to avoid a wasted upload), when it arrives, and for a fallback again before the merge. New
-versions can change the answer in between.
+A pseudo-gradient that misses its round is kept as a *fallback*, and joins the fragment's next
+merge. `intake.py` decides which uploads to keep.
 
 **At the end of a run** each fragment collects all remaining work (`ending.py`). After that it is
 `final`, and no longer changes.
@@ -28,30 +21,26 @@ versions can change the answer in between.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core.arithmetic import smooth
 from atoll.core.backoff import next_pause_s
-from atoll.core.bounded import capped_sum
 from atoll.core.events import NEVER
-from atoll.core.ids import LastMerged, PseudoGradient
-from atoll.core.messages import WANTED
-from atoll.core.method import ending, guests, timing, unmerged
-from atoll.core.method.admission import refusal
+from atoll.core.ids import PseudoGradient
+from atoll.core.method import ending, timing, unmerged, versions
+from atoll.core.method.intake import Intake
 from atoll.core.method.interface import Workload
 from atoll.core.method.journal import Journal
 from atoll.core.method.merge_order import merge_order
-from atoll.core.method.news import fates_of
 from atoll.core.method.quorum import ABANDONED, THIN, Round
 from atoll.core.method.roster import Member
 from atoll.core.method.state import RECENT_VERSIONS, Fragment, MethodState
-from atoll.core.method.weights import usual_step, why_implausible
-from atoll.core.reasons import LIFE_OVER, Reason
+from atoll.core.method.weights import usual_step
+from atoll.core.reasons import Reason
 from atoll.core.settings import ProtocolSettings, RunSettings
 from atoll.core.states import FINISHING, LIVE, TRAINING
-from atoll.core.troubles import OUTLIER, sentence
 from atoll.core.wording import enumerated
 
 CALLS_REMEMBERED = 8
@@ -64,6 +53,8 @@ a pseudo-gradient may be a round late.
 """
 MERGES_REMEMBERED = 3
 """How many merge durations to keep, for estimating how fast the syncer merges."""
+ROUNDS_PER_START = 2**20
+"""How many round numbers are set aside for each start of the syncer (`MethodState.epoch`)."""
 SENDERS_LEFT = Reason("early", "the sites that sent it have left")
 EXPIRED = Reason(THIN, "the round ran out of time, and only has late work")
 
@@ -75,8 +66,8 @@ def _is_waited_for(fragment: Fragment, member: Member) -> bool:
     merged once, as a fallback. Otherwise a site that keeps crashing and restarting would delay
     every round.
     """
-    calls = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
-    is_new = len(calls) <= RECENT_VERSIONS
+    calls_since_joining = [at_s for _, at_s in fragment.calls if at_s > member.came_s]
+    is_new = len(calls_since_joining) <= RECENT_VERSIONS
     return is_new or fragment.has_recent_work_of(member.name)
 
 
@@ -96,17 +87,18 @@ class Rounds:
         self.state = state
         self.workload = workload
         self.out = out
+        self.intake = Intake(settings, state, out)
 
     @property
     def _now(self) -> float:
         return self.state.now_s
 
     def mark_changed(self, fragment: Fragment, names: Iterable[str]) -> None:
-        """Stamp a fragment as changed, so that the learners' next messages include it (`news.py`).
+        """Note that a fragment has changed, so that the learners' next messages include it.
 
         The learners in `names` get a message at the end of the current event.
         """
-        fragment.changed = self.state.number
+        fragment.changed = self.state.number  # the number of the next message (`news.py`)
         self.out.notify(names)
 
     # ------------------------------------------------------------ due, and called
@@ -116,12 +108,13 @@ class Rounds:
         self.state.call_at_s = NEVER
         if self.state.phase != TRAINING:
             return
+        # A fragment can't be called during a round or a merge, or before it has initial weights.
         blocked = [
             not fragment.at_rest or fragment.version < 0 for fragment in self.state.fragments
         ]
         while (index := self.state.schedule.pick(self._num_needed(), blocked)) is not None:
             call_at_s = timing.next_call_s(self.state, self.settings)
-            if self._now < call_at_s:
+            if self._now < call_at_s:  # too soon after the previous call, so `tick` tries again
                 self.state.call_at_s = call_at_s
                 return
             blocked[index] = True
@@ -182,19 +175,9 @@ class Rounds:
         """Add a learner to the open rounds that began without it, and are short of learners."""
         for fragment in self.state.fragments:
             round = fragment.round
-            if round and member.name not in round.expected and round.enough_s == NEVER:
+            if round and member.name not in round.expected and not round.has_enough:
                 self._expect(round, fragment.number, member)
                 self.mark_changed(fragment, [member.name])
-
-    def drop_pseudo_gradients_of(self, name: str, code: str, sentence: str) -> None:
-        """Drop a learner's waiting pseudo-gradients, because it was lost or replaced."""
-        for fragment in self.state.fragments:
-            pseudo_gradient = fragment.fallback.pop(name, None)
-            if fragment.round is not None:
-                pseudo_gradient = fragment.round.arrived.pop(name, pseudo_gradient)
-                fragment.round.expected.pop(name, None)
-            if pseudo_gradient is not None:
-                self._drop(pseudo_gradient, Reason(code, sentence))
 
     def recount(self, changed: Member | None = None) -> None:
         """Update which learners the open rounds wait for, and whether they have a quorum.
@@ -228,86 +211,25 @@ class Rounds:
 
     # ------------------------------------------------------------ what arrives
 
-    def check_pseudo_gradients(self, member: Member) -> None:
-        """Check the pseudo-gradients listed in a learner's report. Tell the learner immediately
-        which ones won't be merged, so that it stops sending them, and which ones to send again.
-        """
-        for fate in fates_of(self.state, self.settings, member):
-            self.out.notify([member.name])
-            if fate.code != WANTED:
-                self.state.fragments[fate.fragment].refused = fate.sentence
-
     def arrived(self, pseudo_gradient: PseudoGradient, defect: str, member: Member) -> None:
-        """Keep or drop an uploaded pseudo-gradient. `defect` says what is wrong with its bytes.
+        """Handle an upload, which may complete a round. `defect` is empty if its bytes are fine."""
+        has_answered_round = self.intake.receive(pseudo_gradient, defect, member)
+        if has_answered_round:
+            self._close_if_over(self.state.fragments[pseudo_gradient.fragment])
 
-        It goes into the open round if it answers that round, and otherwise becomes a fallback. Only
-        each learner's newest pseudo-gradient is kept, because it includes the earlier ones' work.
+    def make_room(self) -> None:
+        """Free memory for uploads, normally by dropping a fallback.
+
+        That loses no work, because the learner's next pseudo-gradient includes it. At the end of a
+        run there is no next pseudo-gradient, so try to free memory by merging instead.
         """
-        fragment, name = self.state.fragments[pseudo_gradient.fragment], member.name
-        if fragment.has(pseudo_gradient.id):
-            text = f"pseudo-gradient {pseudo_gradient.id} has already arrived"
-            self.out.refuse(name, "duplicate", text)
-            return
-        self._measure_arrival(fragment, pseudo_gradient, member)
-        round = fragment.round
-        waiting = round.arrived if round and name in round.arrived else fragment.fallback
-        previous = waiting.get(name)
-        if reason := self._why_drop_upload(pseudo_gradient, defect, member, previous):
-            self._drop(pseudo_gradient, reason)
-            return
-        if previous is not None:
-            self._drop(previous, _replaced_by(pseudo_gradient))
-        if round and pseudo_gradient.call == round.number and round.awaits(name):
-            fragment.fallback.pop(name, None)
-            round.arrive(name, pseudo_gradient)
-            self._close_if_over(fragment)
-        else:
-            waiting[name] = pseudo_gradient
-
-    def _why_drop_upload(
-        self,
-        pseudo_gradient: PseudoGradient,
-        defect: str,
-        member: Member,
-        previous: PseudoGradient | None,
-    ) -> Reason | None:
-        """Why to drop a new upload, if at all. `previous` is the learner's waiting upload."""
-        if reason := self._refusal(pseudo_gradient, self.state.fragments[pseudo_gradient.fragment]):
-            return reason
-        if reason := why_implausible(pseudo_gradient, member, self.state.usual_step, self._now):
-            return reason
-        if defect:
-            return Reason(defect, f"the data in {pseudo_gradient.id} was rejected: {defect}")
-        if previous is not None and previous.id.number > pseudo_gradient.id.number:
-            return _replaced_by(previous)
-        return None
-
-    def _measure_arrival(
-        self, fragment: Fragment, pseudo_gradient: PseudoGradient, member: Member
-    ) -> None:
-        """Measure how long this learner takes from call to arrival, which sets how long rounds
-        wait.
-
-        Late and refused pseudo-gradients are measured too. A call isn't measured if the learner
-        hadn't trained yet, because it was still downloading the model.
-        """
-        index = fragment.number
-        took_s = self._now - fragment.called_s(pseudo_gradient.call)
-        is_first_answer = (
-            pseudo_gradient.id.incarnation == member.incarnation
-            and pseudo_gradient.call > member.answered[index]
-        )
-        if is_first_answer and took_s >= 0:
-            member.answered[index] = pseudo_gradient.call
-            if member.called_tokens[index] > 0:
-                member.arrive_s = smooth(member.arrive_s, took_s)
-
-    def _refusal(self, pseudo_gradient: PseudoGradient, fragment: Fragment) -> Reason | None:
-        """Why this pseudo-gradient can't be merged now (`admission.py`); None if it can."""
-        member = self.state.roster.members.get(pseudo_gradient.id.learner)
-        if member is None:
-            return Reason(LIFE_OVER, f"{pseudo_gradient.id.learner} is no longer in the run")
-        return refusal(pseudo_gradient, fragment, member, self.settings)
+        if self.state.phase == FINISHING:
+            if any(fragment.merge for fragment in self.state.fragments):
+                return  # memory is freed when that merge ends
+            fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
+            if self._merge_what_is_here(fullest, ending.LAST_WORK):
+                return
+        self.intake.drop_smallest_fallback()
 
     # ------------------------------------------------------------ closing rounds
 
@@ -328,12 +250,13 @@ class Rounds:
         round = fragment.round
         if round is None:
             return
-        had_quorum = round.quorum_s < NEVER
+        had_quorum = round.has_quorum
         self._update_quorum(round)
-        if not had_quorum and round.quorum_s < NEVER:
+        if round.has_quorum and not had_quorum:  # measure this, for the time limits of later rounds
             waited_s = self._now - round.called_s
             self.state.quorum_wait_s = smooth(self.state.quorum_wait_s, waited_s)
         if self._now >= round.deadline_s and round.needs_more_steps(self.state.roster.members):
+            # A learner with very slow steps hasn't had a chance to answer yet, so wait a bit more.
             round.deadline_s = self._now + self.settings.beat_s
         if self._now < round.over_s():
             return
@@ -341,7 +264,9 @@ class Rounds:
         if reason.code != ABANDONED:
             fragment.round = None
             self._close(fragment, round, reason)
-        elif not self._merge_what_is_here(fragment, EXPIRED):
+            return
+        # Too few learners have answered this round. With the fallbacks there may still be enough.
+        if not self._merge_what_is_here(fragment, EXPIRED):
             self._abandon(fragment, round, reason)
 
     def _abandon(self, fragment: Fragment, round: Round, reason: Reason) -> None:
@@ -355,9 +280,10 @@ class Rounds:
     def _close(self, fragment: Fragment, round: Round, reason: Reason) -> None:
         """Order the merge of a round's pseudo-gradients and the fragment's fallbacks."""
         assert fragment.merge is None, "a round and a merge at once"
-        self._drop_outdated(fragment)
+        self.intake.drop_outdated(fragment)
         pseudo_gradients = round.arrived | fragment.fallback
-        fragment.fallback, fragment.closed_s = {}, self._now
+        fragment.fallback = {}
+        fragment.closed_s = self._now
         self._tally_round(round, pseudo_gradients)
         fragment.merge = merge_order(
             self.state,
@@ -375,7 +301,7 @@ class Rounds:
         tally, members = self.state.tally, self.state.roster.members
         live = [name for name in round.expected if name in members and members[name].state == LIVE]
         tally.learners_live += len({*live, *pseudo_gradients})
-        if round.quorum_s < NEVER:
+        if round.has_quorum:
             tally.grace_s += round.grace_s
             tally.waited_s += self._now - round.quorum_s
 
@@ -390,10 +316,16 @@ class Rounds:
 
     def _merge_what_is_here(self, fragment: Fragment, reason: Reason) -> bool:
         """Merge the pseudo-gradients that have arrived. Returns False if there are too few."""
-        self._drop_outdated(fragment)
+        self.intake.drop_outdated(fragment)
         round = fragment.round
         if round is None:  # only fallbacks are here, so make up a round that ends at once
-            round = Round(fragment.round_number, self._now, self._now, 0.0, 0.0)
+            round = Round(
+                fragment.round_number,
+                called_s=self._now,
+                deadline_s=self._now,
+                grace_s=0.0,
+                longest_grace_s=0.0,
+            )
         pseudo_gradients = round.arrived | fragment.fallback
         if len(pseudo_gradients.keys() - self.state.guests.keys()) < self._num_needed():
             return False
@@ -412,34 +344,21 @@ class Rounds:
         self.state.merge_s = smooth(self.state.merge_s, self._now - fragment.closed_s)
         self.state.merges_s = [*self.state.merges_s, event.took_s][-MERGES_REMEMBERED:]
         self.state.is_new_model = event.is_new_model
-        fragment.merge, fragment.retry_pause_s, fragment.retry_at_s = None, 0.0, NEVER
-        self._apply(merge, event.digest, is_recovered=False)
-        self._count_outliers(merge, event.outliers)
+        fragment.merge = None
+        fragment.retry_pause_s, fragment.retry_at_s = 0.0, NEVER
+        versions.apply_merge(
+            self.state, self.run, self.workload, merge, event.digest, is_recovered=False
+        )
+        versions.count_outliers(self.state, merge, event.outliers)
         self.workload.on_cosines(merge, event.cosines, self.out)
         self._publish(fragment)
-        self._drop_outdated(fragment)
+        self.intake.drop_outdated(fragment)
         for term in merge.terms:
             member = self.state.roster.members.get(term.learner)
             if member is not None:
                 self.count_unmerged(member)
-        # Forget learners that are gone. Otherwise rented machines with new names would pile up.
-        members = self.state.roster.members
-        fragment.marks = {
-            name: last_merged for name, last_merged in fragment.marks.items() if name in members
-        }
+        versions.forget_departed(self.state, fragment)
         self.call_due()
-
-    def _count_outliers(self, merge: fx.Merge, outliers: Container[str]) -> None:
-        """Track whose work disagreed with the rest of a merge, and warn if it keeps doing so."""
-        for term in merge.terms:
-            member = self.state.roster.present(term.learner)
-            if member is None:
-                continue
-            member.outliers = member.outliers + 1 if member.name in outliers else 0
-            if member.outliers:
-                member.step_tokens = 0.0  # cap its token claims again (`merge_order.py`)
-            needs_help = member.outliers >= guests.OUTLIERS_IN_A_ROW
-            member.warning = sentence(OUTLIER, [member.name]) if needs_help else ""
 
     def merge_failed(self, event: ev.MergeFailed) -> None:
         """Retry a failed merge later, or drop its pseudo-gradients if they can never be merged."""
@@ -459,7 +378,7 @@ class Rounds:
         for term in merge.terms:
             pseudo_gradient = term.pseudo_gradient
             text = f"merging {pseudo_gradient.id} with others failed: {event.detail}"
-            self._drop(pseudo_gradient, Reason(event.code, text))
+            self.intake.drop(pseudo_gradient, Reason(event.code, text))
         fragment.merge = None
         self.state.tally.abandoned += 1
         self.call_due()
@@ -473,43 +392,6 @@ class Rounds:
             return None
         return merge
 
-    def _apply(self, merge: fx.Merge, digest: str, is_recovered: bool) -> None:
-        """Update the state with a saved merge, whether it is new or replayed from the log."""
-        fragment, tally = self.state.fragments[merge.fragment], self.state.tally
-        assert merge.version == fragment.version + 1, "versions rise by one"
-        fragment.version, fragment.digest = merge.version, digest
-        fragment.merged_tokens, fragment.spent = merge.merged_tokens, merge.spent
-        fragment.refused, fragment.leads = "", dict(merge.leads)
-        spent_before = self.state.spent
-        fragments, over_fragments = self.state.fragments, self.run.over_fragments
-        self.state.merged = over_fragments([other.merged_tokens for other in fragments])
-        self.state.spent = over_fragments([other.spent for other in fragments])
-        self.workload.on_version(merge, spent_before, is_recovered)
-        for term in merge.terms:
-            self._note_merged(fragment, term.pseudo_gradient)
-        if merge.terms:
-            tally.merges += 1
-            tally.solo += int(len(merge.terms) == 1)
-            tally.learners_merged += len(merge.terms)
-
-    def _note_merged(self, fragment: Fragment, pseudo_gradient: PseudoGradient) -> None:
-        """Record that the fragment's newest version contains this pseudo-gradient."""
-        id, index = pseudo_gradient.id, fragment.number
-        fragment.marks[id.learner] = LastMerged(id.incarnation, id.number, fragment.version)
-        if self.state.joined_as_trusted(id.learner):
-            # Reset the timer even while merging is paused, because a pause has its own time limit.
-            self.state.clocks[id.learner].unmerged_s = 0.0
-        member = self.state.roster.members.get(id.learner)
-        if member is None or member.incarnation != id.incarnation:
-            return
-        assert pseudo_gradient.end_token > member.through[index], "work is counted once"
-        member.through[index] = pseudo_gradient.end_token
-        member.through_steps[index] = pseudo_gradient.at_step
-        member.merged_tokens = capped_sum(member.merged_tokens, pseudo_gradient.tokens)
-        member.step_tokens = pseudo_gradient.tokens / pseudo_gradient.steps
-        member.merged_s = self._now
-        self.state.count_tokens(member, pseudo_gradient.end_token, pseudo_gradient.at_step)
-
     # ------------------------------------------------------------ published
 
     def initial_stored(self, event: ev.InitialStored) -> None:
@@ -521,59 +403,14 @@ class Rounds:
         if fragment.version < 0:
             fragment.version, fragment.digest = 0, event.digest
             self._publish(fragment)
-        for clocks in state.clocks.values():
+        for clocks in state.clocks.values():  # no site has stalled: nothing could be merged yet
             clocks.unmerged_s = 0.0
-        if state.initialise_at_s < NEVER:  # more time for the other fragments
+        if state.initialise_at_s < NEVER:  # the sender gets more time for the other fragments
             state.initialise_at_s = state.now_s + self.run.fragment_s
 
     def _publish(self, fragment: Fragment) -> None:
         fragment.published_s = self._now
         self.mark_changed(fragment, self.state.roster.members)  # their news has the version
-
-    # ------------------------------------------------------------ dropped
-
-    def _drop(self, pseudo_gradient: PseudoGradient, reason: Reason) -> None:
-        """Have a pseudo-gradient's memory freed, and tell its learner that it won't be merged."""
-        dropped, fragment = self.state.tally.dropped, self.state.fragments[pseudo_gradient.fragment]
-        dropped[reason.code] = dropped.get(reason.code, 0) + 1
-        if self._refusal(pseudo_gradient, fragment) is None:
-            # Remember the drop, so that a second upload of this pseudo-gradient is refused.
-            member = self.state.roster.members[pseudo_gradient.id.learner]
-            member.dropped[fragment.number] = pseudo_gradient.id.number
-            member.dropped_why[fragment.number] = reason
-        if not fragment.has_merged(pseudo_gradient.id):
-            fragment.refused = reason.sentence
-        self.out.add(fx.Discard(pseudo_gradient.id, pseudo_gradient.fragment, reason))
-        self.out.notify([pseudo_gradient.id.learner])
-
-    def make_room(self) -> None:
-        """Free memory by dropping the fallback with the fewest tokens, preferring a guest's.
-
-        No work is lost, because the learner's next pseudo-gradient includes it. At the end of a run
-        there is no next pseudo-gradient, so try to free memory by merging instead.
-        """
-        if self.state.phase == FINISHING:
-            fullest = max(self.state.fragments, key=lambda fragment: len(fragment.fallback))
-            is_merging = any(fragment.merge for fragment in self.state.fragments)
-            if is_merging or self._merge_what_is_here(fullest, ending.LAST_WORK):
-                return
-        waiting = [each for fragment in self.state.fragments for each in fragment.fallback.values()]
-        of_guests = [each for each in waiting if each.id.learner in self.state.guests]
-        if waiting:
-            pseudo_gradient = min(
-                of_guests or waiting, key=lambda each: (each.tokens, each.id.learner)
-            )
-            del self.state.fragments[pseudo_gradient.fragment].fallback[pseudo_gradient.id.learner]
-            text = f"no memory left for {pseudo_gradient.id}: give the syncer more memory"
-            self._drop(pseudo_gradient, Reason("memory", text))
-
-    def _drop_outdated(self, fragment: Fragment) -> None:
-        """Drop fallbacks that can no longer be merged."""
-        for name, pseudo_gradient in sorted(fragment.fallback.items()):
-            why = self._refusal(pseudo_gradient, fragment)
-            if why is not None:
-                del fragment.fallback[name]
-                self._drop(pseudo_gradient, why)
 
     # ------------------------------------------------------------ the last work
 
@@ -588,7 +425,7 @@ class Rounds:
     def collect_last_work(self) -> None:
         """Call, merge and finalize fragments, after every event while the run is ending."""
         state = self.state
-        while True:
+        while True:  # a fragment may be final as soon as it is called, which frees a slot for more
             for fragment in state.fragments:
                 is_open = fragment.in_last_round and not fragment.final and fragment.merge is None
                 if is_open and not ending.awaited(state, self.settings, self.run, fragment):
@@ -613,7 +450,9 @@ class Rounds:
         if is_worth_merging and self._merge_what_is_here(fragment, ending.LAST_WORK):
             return
         for _, pseudo_gradient in sorted(fragment.fallback.items()):
-            self._drop(pseudo_gradient, Reason("closed", "the fragment has had its last merge"))
+            self.intake.drop(
+                pseudo_gradient, Reason("closed", "the fragment has had its last merge")
+            )
         fragment.fallback.clear()
         fragment.final = True
 
@@ -641,7 +480,9 @@ class Rounds:
         fragment = self.state.fragments[merge.fragment]
         if merge.version <= fragment.version:
             return
-        self._apply(merge, event.digest, is_recovered=True)
+        versions.apply_merge(
+            self.state, self.run, self.workload, merge, event.digest, is_recovered=True
+        )
         if merge.is_rollback:
             self.state.rolled_back()
         if merge.version > 0:
@@ -660,8 +501,4 @@ class Rounds:
         """
         self.state.schedule.restarted()
         for fragment in self.state.fragments:
-            fragment.round_number = max(fragment.round_number, self.state.epoch << 20)
-
-
-def _replaced_by(pseudo_gradient: PseudoGradient) -> Reason:
-    return Reason("replaced", f"the newer pseudo-gradient {pseudo_gradient.id} has the same work")
+            fragment.round_number = max(fragment.round_number, self.state.epoch * ROUNDS_PER_START)

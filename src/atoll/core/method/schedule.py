@@ -88,7 +88,11 @@ class Schedule:
         order = [
             settings.first_offset_steps(fragment) - 2 * settings.H for fragment in range(settings.P)
         ]
-        return Schedule([0] * settings.P, order, [settings.interval_steps(0)] * settings.P)
+        return Schedule(
+            num_due=[0] * settings.P,
+            call_order=order,
+            sync_intervals=[settings.interval_steps(0)] * settings.P,
+        )
 
     def add(self, name: str, step: int, settings: ProtocolSettings) -> None:
         """Add a learner that is at `step`. It doesn't count until `set_counts` is called."""
@@ -131,10 +135,13 @@ class Schedule:
     def report(self, name: str, step: int) -> bool:
         """Record that a learner is at `step`. Returns whether a fragment may have become due."""
         track = self.tracks[name]
-        reached = [at for at in (*track.thresholds, track.apart_at) if track.step < at <= step]
-        if not track.counts or not (reached or track.returning):
+        limits = (*track.thresholds, track.apart_at)
+        has_reached_limit = any(track.step < limit <= step for limit in limits)
+        changes_totals = track.counts and (has_reached_limit or track.returning)
+        if not changes_totals:
             track.step = step
             return False
+        # Take the track out of the totals, update it, and put it back.
         self._add_to_totals(track, -1)
         track.step = step
         if track.returning:  # its first report after it was away
@@ -150,7 +157,7 @@ class Schedule:
     def pick(self, quorum: int, blocked: list[bool]) -> int | None:
         """The most overdue fragment that is due for `quorum` learners and not `blocked`, if any."""
         if self.num_apart < quorum:
-            return None
+            return None  # too few steps have passed since the previous call of any fragment
         due = [
             index
             for index, count in enumerate(self.num_due)
@@ -161,13 +168,14 @@ class Schedule:
     def called(self, index: int, sync_interval: int) -> None:
         """Record that a fragment was called. It is due again in `sync_interval` steps."""
         self.note_call_order(index, sync_interval)
-        distance = self._steps_to_next_call(sync_interval)
+        gap_steps = self._steps_to_next_call(sync_interval)
         self.num_due[index] = 0
-        self.num_apart = 0 if distance else self.num_counted
+        self.num_apart = 0 if gap_steps else self.num_counted  # without a gap, all are there
         for track in self.tracks.values():
             track.thresholds[index] = track.step + sync_interval
-            track.missed[index] = 0 if track.counts and not track.returning else sync_interval
-            track.apart_at = track.step + distance
+            is_step_current = track.counts and not track.returning  # else see `Track.missed`
+            track.missed[index] = 0 if is_step_current else sync_interval
+            track.apart_at = track.step + gap_steps
 
     def _steps_to_next_call(self, interval: int) -> int:
         """The gap in steps after this call. It may be 0 if H is less than P."""

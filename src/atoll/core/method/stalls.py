@@ -54,27 +54,34 @@ def note_report(
 ) -> None:
     """Advance or reset a trusted site's timers, after a new report from that site."""
     clocks, report = state.clocks[member.name], member.report
+    # A longer gap between two reports is an outage, which doesn't count against the site.
     elapsed_s = min(state.now_s - clocks.reported_s, settings.silence_s)
     clocks.reported_s = state.now_s
-    # A loop that skips every step still runs forward passes, so those no longer count as life.
-    shows_life = (
-        report.signs_of_life != clocks.signs_of_life and report.received.skipped < MOST_SKIPPED
-    )
+
+    # A loop that skips every step still runs forward passes, so those are no sign of life.
+    skips_every_step = report.received.skipped >= MOST_SKIPPED
+    shows_life = report.signs_of_life != clocks.signs_of_life and not skips_every_step
     clocks.signs_of_life = report.signs_of_life
     if shows_life:
         member.alive_s = state.now_s
-    clocks.busy_s = clocks.busy_s + elapsed_s if report.busy else 0.0
-    clocks.paused_s = clocks.paused_s + elapsed_s if report.busy and not shows_life else 0.0
-    if has_stepped or shows_life:
+    is_active = has_stepped or shows_life
+    if is_active:
         clocks.idle_s = 0.0
-    is_waiting_for_model = not member.step and (report.backlog or state.phase == INITIAL)
-    if report.busy or member.has_stopped or is_waiting_for_model:
+
+    if report.busy:  # an announced pause, such as an evaluation
+        clocks.busy_s += elapsed_s
+        clocks.paused_s = 0.0 if shows_life else clocks.paused_s + elapsed_s
         return
-    if not (has_stepped or shows_life):
+    clocks.busy_s = clocks.paused_s = 0.0
+
+    is_waiting_for_model = not member.step and (report.backlog or state.phase == INITIAL)
+    if member.has_stopped or is_waiting_for_model:
+        return  # it isn't supposed to be training
+    if not is_active:
         clocks.idle_s += elapsed_s
     # Work is only sent between two steps, so the time of one very long step doesn't count.
-    is_between_steps = report.step_age_s <= settings.busy_after_steps * member.step_s or has_stepped
-    if member.step and is_between_steps and not _are_merges_delayed(state, settings, workload):
+    is_stepping = has_stepped or report.step_age_s <= settings.busy_after_steps * member.step_s
+    if member.step and is_stepping and not _are_merges_delayed(state, settings, workload):
         clocks.unmerged_s += elapsed_s
 
 
@@ -115,8 +122,8 @@ def _why_not_stepping(
 ) -> Reason | None:
     """Check the timers `paused_s` and `idle_s`."""
     name, skipped = member.name, member.report.received.skipped
-    code = HUNG if member.merged_tokens else STALLED
-    long_limit_s = max(run.max_held_s, run.patience_s)
+    code = HUNG if member.merged_tokens else STALLED  # a restart may help if it has worked before
+    long_limit_s = max(run.max_held_s, run.patience_s)  # by default an hour, and 30 minutes
     if clocks.paused_s > fraction * long_limit_s:
         text = f"{name} has paused for {duration(clocks.paused_s)}, without a forward pass"
         return Reason(code, f"{text}. {IF_NORMAL.format('max_held_s')}")
@@ -142,7 +149,12 @@ def _why_not_merged(
     member: Member,
     fraction: float,
 ) -> Reason | None:
-    """Check the timer `unmerged_s`. Its limit allows for several missed rounds and an upload."""
+    """Check the timer `unmerged_s`. Its limit allows for several missed rounds and an upload.
+
+    If no site's work is being merged, the fault is probably not this site's. Then it only counts as
+    stalled once all sites have. `have_all_stalled` finds that out by calling this function for each
+    site with `HALF_LIMIT`, which skips that question and so ends the recursion.
+    """
     unmerged_s = state.clocks[member.name].unmerged_s
     allowed_per_step_s = MISSED_CALLS * max(member.step_s, quorum_step_s(state, settings))
     limit_s = run.patience_s + settings.H * allowed_per_step_s + run.fragment_s

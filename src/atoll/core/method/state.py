@@ -11,7 +11,11 @@ A *record* is a decision in the run's log (`journal.py`). Records change the sta
     departed      a life has ended
     phase         the run has entered a new phase
 
-`workload/records.py` handles the other kinds, and `rounds.py` applies the log entries of merges.
+`workload/records.py` handles the other kinds, and `versions.py` applies the entries of merges.
+
+The model is merged one *fragment* at a time. In a *round*, the syncer *calls* a fragment, asking
+the learners for their pseudo-gradients of it. A *member* is a learner that has joined, and a
+*guest* is one that isn't trusted.
 """
 
 from __future__ import annotations
@@ -219,6 +223,7 @@ class MethodState:
     """The number of the next `News` message (`news.py`)."""
     now_s: float = 0.0
 
+    # The run's phase.
     phase: str = INITIAL
     """The run's current phase (`phases.py`). `why` says why that phase began."""
     why: str = ""
@@ -233,9 +238,12 @@ class MethodState:
     is_resumed: bool = False
     """Whether the user has started the sites again while the run was being suspended."""
     retried_at: int = -1
-    """The value of `spent` when the run last went back to training to make up for lost work."""
+    """The value of `spent` when the run last went back to training to make up for lost work;
+    -1 if it hasn't. It only tries again if more has been merged since."""
     finishing_s: float = 0.0
     """When the sites were told to stop."""
+
+    # Obtaining the initial weights (`phases.py`).
     initialiser: str = ""
     """The learner that was last asked to send the initial weights (version 0)."""
     initialiser_life: int = 0
@@ -243,16 +251,19 @@ class MethodState:
     initialise_at_s: float = NEVER
     """When to give up on the initialiser, unless another fragment arrives."""
     restarted_s: float = -NEVER
+    """When the syncer was last restarted."""
     helpers: list[int] = field(default_factory=list)
     """The incarnations of the learners that have the initialiser's weights, and send them too."""
     initial_digest: str = ""
     """The digest of the initial weights, so that learners that have them can skip the download."""
 
+    # The log.
     record_number: int = 0
     """The number of the newest record."""
     pending: dict[int, Record] = field(default_factory=dict)
     """The records that aren't on disk yet, by number."""
 
+    # Who takes part.
     roster: Roster = field(default_factory=Roster)
     guests: dict[str, int] = field(default_factory=dict)
     """The untrusted learners, each with the tokens per step that its invite allows, or 0."""
@@ -265,9 +276,9 @@ class MethodState:
     replaced: dict[str, int] = field(default_factory=dict)
     """Processes that were replaced by newer ones, and can't come back. Only the keys are used."""
     rivals: dict[str, Rival] = field(default_factory=dict)
-    """For each learner, another process that wants its name (see `members.py`)."""
+    """For each learner, another process that wants its name (`join_requests.py`)."""
     from_newer_copy: dict[str, Rival] = field(default_factory=dict)
-    """For each learner, a process that has seen a newer copy of the run (see `members.py`)."""
+    """For each learner, a process that has seen a newer copy of the run (`join_requests.py`)."""
     stopped: dict[str, Reason] = field(default_factory=dict)
     """Why each process was stopped, for the processes that may not join again (`bar`)."""
     stopped_why: str = ""
@@ -277,11 +288,14 @@ class MethodState:
     life_ends: list[tuple[float, int, str]] = field(default_factory=list)
     """A heap of (time, incarnation, name): when to give up on learners that are away or left."""
 
+    # The run's progress.
     trained: int = 0
     """Tokens trained, as reported by learners. `merged` counts those in the shared model."""
     merged: int = 0
     spent: int = 0
     """How much of the run's length is merged: the sum of the workload's credits."""
+
+    # The timing of rounds.
     usual_step: UsualStep = field(default_factory=UsualStep)
     """The size and duration of a typical step, against which the learners' claims are checked."""
     quorum_wait_s: float = 0.0
@@ -297,7 +311,7 @@ class MethodState:
     told_interval: int = 0
     """The sync interval that was last logged, in steps."""
     serving_s: float = 0.0
-    """The least time that sites need between two calls, however fast their links are."""
+    """The least time between two calls, so that sites with several processes have a free buffer."""
     is_new_model: bool = False
     """Whether the last merge used the outer step for a model that is trained from scratch."""
     measuring: list[str] = field(default_factory=list)
@@ -306,6 +320,8 @@ class MethodState:
     """When any fragment was last called."""
     call_at_s: float = NEVER
     """When to make a call that is due but was delayed; `NEVER` if there is none."""
+
+    # Statistics and stall detection.
     tally: Tally = field(default_factory=Tally)
     clocks: dict[str, Clocks] = field(default_factory=dict)
     """The stall timers of each site that has joined as a trusted site, even if it has left."""
@@ -335,7 +351,7 @@ class MethodState:
 
     def invited(self, event: Invited) -> None:
         """Note whether a learner is a guest."""
-        if len(self.guests) >= REMEMBERED:
+        if len(self.guests) >= REMEMBERED:  # bound the memory: forget guests that aren't here
             known = {*self.roster.members, *self.asking}
             self.guests = {name: tokens for name, tokens in self.guests.items() if name in known}
         self.guests.pop(event.learner, None)
@@ -364,7 +380,10 @@ class MethodState:
         return any(name not in self.guests for name in names)
 
     def has_quorum(self, settings: ProtocolSettings) -> bool:
-        """Whether there are enough learners for any work to be merged."""
+        """Whether there are enough trusted learners for any work to be merged.
+
+        Learners that are busy count too, as do those that have left but have work waiting.
+        """
         if settings.on_quorum_loss == "degrade" or self.schedule.num_counted >= settings.quorum:
             return True
         here = [name for name, member in self.roster.members.items() if member.state != AWAY]
@@ -386,7 +405,8 @@ class MethodState:
 
         With `with_ordered`, merges that are still under way count as done.
         """
-        member, steps = self.roster.members[name], []
+        member = self.roster.members[name]
+        steps = []
         for fragment in self.fragments:
             merging = fragment.merge.terms if fragment.merge and with_ordered else ()
             at_steps = [
@@ -460,16 +480,18 @@ class MethodState:
             self.forget(old)
             member.came_s = old.came_s
         previous_process = self.processes.get(name)
-        if previous_process is None:
+        if previous_process is None:  # the run has never seen this site
             member.came_s = self.new_site_s = self.now_s
-        elif previous_process != process:
+        elif previous_process != process:  # the site was restarted: its old process can't rejoin
             remember(self.replaced, _key(name, previous_process), incarnation)
         remember(self.processes, name, process)
-        clocks = self.clocks.pop(name, Clocks())  # a guest may have a trusted site's old name
+        # Only trusted sites have stall timers. They keep running if the same process rejoins, and
+        # are removed if a guest takes over a trusted site's old name.
+        old_clocks = self.clocks.pop(name, Clocks())
         if "guest" not in fields:
-            remember(self.clocks, name, clocks if previous_process == process else Clocks())
+            remember(self.clocks, name, old_clocks if previous_process == process else Clocks())
         self.roster.members[name] = member
-        self.schedule.add(name, 0, settings)
+        self.schedule.add(name, step=0, settings=settings)
 
     def _end_life(self, fields: dict[str, str]) -> None:
         """Remove a member. A member that left on purpose stays until its uploads are merged."""
@@ -478,7 +500,8 @@ class MethodState:
             return
         self.count_tokens(member, int(fields["tokens"]), int(fields["step"]))
         if fields["code"] == LEFT:
-            member.state, member.connected = LEFT, False
+            member.state = LEFT
+            member.connected = False
             self.schedule.remove(member.name)
         else:
             self.forget(member)
@@ -487,7 +510,7 @@ class MethodState:
         """Enter a new phase. If the run goes back to training, undo the state of its ending."""
         is_reopened = self.phase != INITIAL and fields["phase"] in (INITIAL, TRAINING)
         if self.phase == INITIAL and fields["phase"] != SUSPENDED:
-            self.new_site_s = self.now_s
+            self.new_site_s = self.now_s  # the wait for more sites counts from here
             # Nothing is merged before this record, so the digests are those of version 0.
             digest = digest_of_weights(fragment.digest for fragment in self.fragments)
             self.initial_digest = digest if fields["phase"] == TRAINING else ""
@@ -501,7 +524,8 @@ class MethodState:
         if self.proposed == self.phase:
             self.proposed = ""
         if is_reopened:
-            self.stop, self.is_resumed = None, False
+            self.stop = None
+            self.is_resumed = False
             for fragment in self.fragments:
                 fragment.in_last_round = fragment.final = False
 

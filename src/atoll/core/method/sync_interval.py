@@ -184,11 +184,10 @@ def interval_for(sites: Sequence[SiteLink], timing: Timing, before: SyncInterval
         for site in sites
     ]
     waited_for = _waited_for(sites, round_s)
-    slowest = max(waited_for, key=_needed_s, default=None)
-    if slowest is None or _needed_s(slowest) <= timing.least_s:
-        slowest, needed_s = None, timing.least_s
-    else:
-        needed_s = _needed_s(slowest)
+    # The slowest of these links sets the interval, unless something else needs even longer.
+    bottlenecks = [site for site in waited_for if _needed_s(site) > timing.least_s]
+    slowest = max(bottlenecks, key=_needed_s, default=None)
+    needed_s = timing.least_s if slowest is None else _needed_s(slowest)
     steps = math.ceil(min(LONGEST_INTERVAL, HEADROOM * needed_s / timing.step_s))
     # A link that fits into the round only without the headroom isn't waited for, but most of its
     # work still gets merged. It only counts as too slow once it needs more than the whole round,
@@ -218,7 +217,8 @@ def _alike_speeds(slowest: SiteLink, sites: Sequence[SiteLink]) -> tuple[float, 
     is_up = slowest.up_s >= slowest.down_s
     speeds = [site.up_mbit_s if is_up else site.down_mbit_s for site in sites]
     alike = [mbit_s for mbit_s in speeds if 0 < mbit_s <= ALIKE_SPEED * slowest.mbit_s]
-    return tuple(alike) if 2 * len(alike) > len(sites) > 1 else ()
+    is_majority = len(sites) > 1 and 2 * len(alike) > len(sites)
+    return tuple(alike) if is_majority else ()
 
 
 def _actual_and_needed_speeds(sites: Sequence[SiteLink], round_s: float, known: Speeds) -> Speeds:
@@ -256,7 +256,7 @@ def _coding_and_round_s(
 
     longest_steps = max(timing.shortest_steps, LONGEST_STEPS)
     longest_s = max(timing.least_s, longest_steps * timing.step_s / HEADROOM)
-    if before.coding != USUAL:
+    if before.coding != USUAL:  # a run that uses int2 only switches back with a margin
         longest_s *= RETURN_SHARE
     is_too_long = timing.is_new_model and any(site.round_s > longest_s for site in waited_for)
     return ("int2", int2_s) if is_too_long or loses_a_site else (USUAL, usual_s)
@@ -297,26 +297,50 @@ def _best_round_s(
     """
     shortest_s = timing.shortest_steps * timing.step_s / HEADROOM
     by_speed = sorted(sites, key=lambda site: site.round_s)
+    # No candidate may be shorter than H steps, or too short for the sites that the run must have.
     needed_s = [relative_size * site.round_s for site in by_speed[: timing.num_needed]]
     least_s = max(shortest_s, timing.least_s, *needed_s)
-    current_s = max(
-        (site.round_s for site in sites if site.name not in before.too_slow), default=0.0
-    )
-    has_more_bits = relative_size > timing.size_of(before.coding)  # if so, no candidate is current
-    best_s, best_score, tokens_per_s = least_s, 0.0, 0.0
+    current_s = _current_round_s(sites, relative_size, least_s, timing, before)
+
+    best_s, best_score = least_s, 0.0
+    tokens_per_s = 0.0  # the total of the sites that keep up with the candidate
     for site in by_speed:
-        tokens_per_s += site.tokens_per_s  # the total of this site and all with a faster link
+        tokens_per_s += site.tokens_per_s
         round_s = max(least_s, relative_size * site.round_s)
-        # The run's last round is added to its duration. Count it at the usual size even for int2,
-        # because the rounding error of the last round is never made up. A site that is too slow at
-        # present would also have to catch up first.
-        last_round_s = _needed_s(site) if site.name in before.too_slow else site.round_s
-        last_round_steps = HEADROOM * max(least_s, last_round_s) / timing.step_s
-        score = tokens_per_s * SCORE_PER_DOUBLING ** math.log2(round_s / shortest_s)
-        score /= 1 + last_round_steps / timing.run_steps
-        is_current = not has_more_bits and round_s == max(least_s, relative_size * current_s)
-        if is_current:
+        num_doublings = math.log2(round_s / shortest_s)
+        score = tokens_per_s * SCORE_PER_DOUBLING**num_doublings
+        score /= 1 + _last_round_steps(site, least_s, timing, before) / timing.run_steps
+        if round_s == current_s:
             score *= STICKINESS
         if score >= best_score:
             best_s, best_score = round_s, score
     return best_s
+
+
+def _current_round_s(
+    sites: Sequence[SiteLink],
+    relative_size: float,
+    least_s: float,
+    timing: Timing,
+    before: SyncInterval,
+) -> float | None:
+    """The candidate that waits for the same sites as the current choice does.
+
+    None for a coding with more bits than the current one, since that would be a change anyway.
+    """
+    if relative_size > timing.size_of(before.coding):
+        return None
+    waited_for_s = [site.round_s for site in sites if site.name not in before.too_slow]
+    return max(least_s, relative_size * max(waited_for_s, default=0.0))
+
+
+def _last_round_steps(
+    site: SiteLink, least_s: float, timing: Timing, before: SyncInterval
+) -> float:
+    """How long the run's last round, which overlaps with no training, takes if it waits for `site`.
+
+    It counts at the usual size even for int2, because the rounding error of the last round is never
+    made up. A site that is too slow at present would also have to catch up first.
+    """
+    last_round_s = _needed_s(site) if site.name in before.too_slow else site.round_s
+    return HEADROOM * max(least_s, last_round_s) / timing.step_s

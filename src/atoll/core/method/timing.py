@@ -16,7 +16,8 @@ pseudo-gradients of a and b usually take 2 s to arrive, c's takes 4 s, and each 
 more. A merge and a download take 1.5 s together. So tau is 4.5 + 1.5 = 6 steps. The grace is 0.8 of
 what remains of these 6 s after the usual times for the quorum, the merge and the download: 0.8 x (6
 - 2 - 1.5) = 2 s, enough for c. If c took 20 s, rounds wouldn't wait, and each of its
-pseudo-gradients would be merged in the next round.
+pseudo-gradients would be merged in the next round. (A round has its *quorum* once K sites, the
+fewest that a merge needs, have answered with half of the expected tokens.)
 
 **The call gap is a time**, not a number of steps: among many learners, there is always one that
 takes 2 more steps in just over one step's time. If the links need 408 s for all of P = 8 fragments,
@@ -64,13 +65,18 @@ def next_call_s(state: MethodState, settings: ProtocolSettings) -> float:
     """
     if not state.schedule.num_calls:
         return 0.0
-    free_s = state.called_s + max(state.interval.duration_s / settings.P, state.serving_s)
-    return max(free_s, state.new_site_s + AWAITED_S) if state.measuring else free_s
+    link_gap_s = state.interval.duration_s / settings.P  # the time to transfer one fragment
+    buffer_gap_s = state.serving_s  # the time until sites with several processes have a free buffer
+    earliest_s = state.called_s + max(link_gap_s, buffer_gap_s)
+    if state.measuring:  # calls pause until a new site's link is measured, but not for ever
+        return max(earliest_s, state.new_site_s + AWAITED_S)
+    return earliest_s
 
 
 def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Round:
     """Create a round that begins now, with its tau, grace periods and deadline."""
-    live, step_s = state.trusted_live(), quorum_step_s(state, settings)
+    live = state.trusted_live()
+    step_s = quorum_step_s(state, settings)
     merge_and_download_s = state.merge_s + median([member.report.fetch_s for member in live])
     tau = settings.tau
     if tau == "auto":
@@ -81,6 +87,7 @@ def new_round(state: MethodState, settings: ProtocolSettings, number: int) -> Ro
     # makes the site's next upload useless. So the links get twice the time that they need for a
     # fragment.
     link_allowance_s = 2 * state.interval.duration_s / settings.P
+    # The grace is a fraction (`gamma`, 0.8) of what remains of tau: see the example at the top.
     spare_s = max(0.0, tau * step_s - state.quorum_wait_s - merge_and_download_s)
     return Round(
         number,
@@ -96,13 +103,15 @@ def _tau(live: list[Member], step_s: float, merge_and_download_s: float, limit_s
     """The fewest steps that cover the uploads of all sites that keep up, the merge and the
     download.
     """
-    # A cut has to wait for the current step to end. The average wait, half a step, is already in
-    # `arrive_s`. Add another half step for the worst case.
+    # `arrive_s` is a site's usual time from a call until its upload has arrived; 0 if unknown. It
+    # includes the average wait for the current step to end, half a step. Add another half step for
+    # the worst case.
     measured = [member for member in live if member.arrive_s > 0 and member.step_s > 0]
     arrivals_s = [member.arrive_s + member.step_s / 2 for member in measured]
     if not arrivals_s:  # allow a step for the cut, and one for the install
         return min(2, limit_steps)
     in_time_s = [at_s for at_s in arrivals_s if at_s <= limit_steps * step_s]
+    # If no site keeps up, tau is the limit.
     needed_s = max(in_time_s, default=math.inf) + merge_and_download_s
     return math.ceil(min(limit_steps, needed_s / step_s))
 

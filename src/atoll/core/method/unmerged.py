@@ -36,7 +36,7 @@ def amounts(
 
 def settled_step(member: Member, fragment: Fragment) -> int:
     """The step up to which a learner's work in this fragment has been merged or dropped."""
-    origins = member.report.origins
+    origins = member.report.origins  # the learner's own count, which includes work that it dropped
     merged = member.through_steps.get(fragment.number, 0)
     return max(merged, origins[fragment.number]) if origins else merged
 
@@ -53,7 +53,7 @@ def patience_s(settings: ProtocolSettings, run: RunSettings, member: Member) -> 
     if member.report.busy:  # nobody knows how long an evaluation takes
         return run.max_held_s
     # Until the second step, only the first one's time is known. It includes loading and compiling.
-    step_s = member.step_s or member.stepped_s - member.began_s
+    step_s = member.step_s or (member.stepped_s - member.began_s)
     return run.max_away_s + settings.busy_after_steps * min(step_s, run.max_held_s)
 
 
@@ -67,7 +67,7 @@ def _is_expected(
 ) -> bool:
     """Whether a learner's unmerged work is likely to reach the model."""
     if member.name in state.guests or member.outliers:
-        return False
+        return False  # it isn't trusted, or its last work disagreed with the others' work
     if member.state == LEFT:
         return True  # `_unmerged_in` only counts what it has uploaded
     if member.state == AWAY or not is_getting_through(state, member):
@@ -87,9 +87,10 @@ def _unmerged_in(fragment: Fragment, state: MethodState, run: RunSettings, membe
     has_missed_calls = len(call_times_s) == MISSED_CALLS and call_times_s[0] > member.merged_s
     if not member.step or has_missed_calls:
         return 0.0
-    last_step, num_ahead = member.step, member.report.steps_ahead
-    if member.state == LEFT:
+    if member.state == LEFT:  # only what it has uploaded can still be merged
         last_step, num_ahead = sent_step(member, fragment), 0
+    else:  # `num_ahead` counts the steps that it would finish even if it were stopped now
+        last_step, num_ahead = member.step, member.report.steps_ahead
     num_steps = max(0, last_step - settled_step(member, fragment))
     if run.unit == "steps":
         return num_steps + num_ahead

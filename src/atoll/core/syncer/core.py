@@ -47,6 +47,7 @@ from atoll.core import events as ev
 from atoll.core import messages as msg
 from atoll.core.events import NEVER
 from atoll.core.method.interface import Workload
+from atoll.core.method.join_requests import JoinRequests
 from atoll.core.method.journal import Journal
 from atoll.core.method.members import Members
 from atoll.core.method.news import news_for
@@ -84,7 +85,8 @@ class SyncerCore:
         self._rounds = Rounds(settings, run, self.state, self._workload, self._out)
         self._phases = Phases(self._rounds)
         self._members = Members(self._rounds, self._phases)
-        self._reports = Reports(self._rounds, self._members)
+        join_requests = JoinRequests(self._rounds, self._phases, self._members)
+        self._reports = Reports(self._rounds, self._members, join_requests)
 
     # ------------------------------------------------------------ the driver's side
 
