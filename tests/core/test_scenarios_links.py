@@ -167,7 +167,7 @@ def test_rounds_follow_a_link_that_falls_to_a_tenth_and_recovers() -> None:
 def test_uploads_that_pile_up_before_a_fall_is_measured_are_worked_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 45.0)
+    monkeypatch.setattr("atoll.simulator.transfers.MEASURED_AFTER_S", 45.0)
     run = start(1e9, [link(100), link(100)], 1200).go(180.0)  # version 0 takes 80 s
     for node in run.world.learners.values():
         node.spec = replace(node.spec, link=link(10))
@@ -285,7 +285,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As with distilgpt2, whose fragments have two tiles: the first measurement takes as long."""
-    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 60.0)
+    monkeypatch.setattr("atoll.simulator.transfers.MEASURED_AFTER_S", 60.0)
     run = start(8e7, [NEAR, SiteSpec("b", STEP_S, link=link(1.4), joins_at_s=2.0)], 600).go(20.0)
     assert "until the link of b has been measured" in run.syncer.status()["pause"]
     run.go(100.0)
@@ -297,7 +297,7 @@ def test_near_site_does_not_run_ahead_while_a_thin_link_is_first_measured(
 def test_short_run_does_not_pause_long_for_a_link_that_is_never_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("atoll.simulator.learner_node.MEASURED_AFTER_S", 1000.0)
+    monkeypatch.setattr("atoll.simulator.transfers.MEASURED_AFTER_S", 1000.0)
     run = start(8e7, [NEAR, SiteSpec("b", STEP_S, link=link(0.01), joins_at_s=2.0)], 100).go(280.0)
     assert not run.syncer.status()["pause"]
     assert min(fragment.version for fragment in run.syncer.state.fragments) > 1

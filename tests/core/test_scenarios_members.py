@@ -16,6 +16,7 @@ from atoll.core.learner.core import LAST_VERSIONS_S, LearnerCore
 from atoll.core.messages import WANTED
 from atoll.core.reasons import ENDED
 from atoll.core.syncer.core import SyncerCore
+from atoll.simulator.transfers import SimulatedTransfers
 from pair import (
     HandLearner,
     HandSyncer,
@@ -43,16 +44,17 @@ def trained(run: Run) -> dict[str, int]:
     return {name: node.step for name, node in run.world.learners.items()}
 
 
-def test_training_starts_after_version_0_of_every_fragment_is_durable() -> None:
+def test_training_starts_after_version_0_of_every_fragment_is_durable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = sail([1.0, 1.0, 1.0], P=6)
-    for node in run.world.learners.values():
-        node._upload_initial = lambda fragments: None
+    monkeypatch.setattr(SimulatedTransfers, "upload_initial", lambda *_: None)
     for fragment in range(5):
-        run.world.syncer.initial(fragment, f"{fragment}:0")
+        run.world.syncer.receive_initial(fragment, f"{fragment}:0")
     run.go(60.0)
     assert trained(run) == {"a": 0, "b": 0, "c": 0}
     assert run.syncer.state.phase == "initialising"
-    run.world.syncer.initial(5, "5:0")
+    run.world.syncer.receive_initial(5, "5:0")
     run.go(60.0)
     assert min(trained(run).values()) > 0
     assert set(run.world.checks.versions) == set(range(6))

@@ -14,16 +14,8 @@ from atoll.core.settings import SettingsError
 from atoll.launcher.config.sites import read_setup
 from atoll.simulator import costs
 from atoll.simulator.jobs import PlayedJob
-from atoll.simulator.prediction import (
-    Bucket,
-    PredictedSite,
-    Prediction,
-    Setup,
-    SyncerPlace,
-    job_of,
-    predict,
-    setup_from,
-)
+from atoll.simulator.prediction import Prediction, job_of, predict
+from atoll.simulator.prediction_input import Bucket, PredictedSite, Setup, SyncerPlace, setup_from
 from atoll.tensors.sizes import encoded_bytes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plan" / "four-regions.toml"

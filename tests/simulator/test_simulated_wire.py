@@ -30,15 +30,17 @@ def test_a_body_waits_for_those_before_it_in_its_own_direction_only() -> None:
 
 def test_late_learner_gets_increments_unless_a_full_copy_is_smaller() -> None:
     assert SIZES.upload_bytes(1) == 20
-    assert SIZES.news_bytes(0, -1, 5) == 100, "who holds nothing gets all"
-    assert SIZES.news_bytes(0, 4, 5) == 30
-    assert SIZES.news_bytes(0, 2, 5) == 90
-    assert SIZES.news_bytes(0, 1, 5) == 100, "four increments are more than a copy"
+    assert SIZES.download_bytes(0, -1, 5) == 100, "who holds nothing gets all"
+    assert SIZES.download_bytes(0, 4, 5) == 30
+    assert SIZES.download_bytes(0, 2, 5) == 90
+    assert SIZES.download_bytes(0, 1, 5) == 100, "four increments are more than a copy"
     tiny = BodySizes(down=(1,), full=(100,))
-    assert tiny.news_bytes(0, 0, KEPT_INCREMENTS + 1) == 100, "increments that are no longer kept"
-    assert BodySizes().news_bytes(0, -1, 5) == 0, "sizes that nobody told weigh nothing"
+    assert tiny.download_bytes(0, 0, KEPT_INCREMENTS + 1) == 100, (
+        "increments that are no longer kept"
+    )
+    assert BodySizes().download_bytes(0, -1, 5) == 0, "sizes that nobody told weigh nothing"
     exact = BodySizes(down=(100,), full=(100,))
-    assert exact.news_bytes(0, 3, 5) == 200, "a merger doesn't add up two increments"
+    assert exact.download_bytes(0, 3, 5) == 200, "a merger doesn't add up two increments"
 
 
 def test_sizes_are_those_of_the_tiles_and_version_0_has_the_dtype_of_the_model() -> None:
@@ -46,5 +48,5 @@ def test_sizes_are_those_of_the_tiles_and_version_0_has_the_dtype_of_the_model()
     sizes = body_sizes(fragments, "int4", "int8", initial="bf16")
     padded = 512 + 256  # the weight's 300 values, and the 10 of the bias
     assert sizes.upload_bytes(0) == 8 + padded // 128 * 68
-    assert sizes.news_bytes(0, -1, 0) == 8 + 2 * padded
-    assert sizes.news_bytes(0, -1, 1) == 8 + 4 * padded
+    assert sizes.download_bytes(0, -1, 0) == 8 + 2 * padded
+    assert sizes.download_bytes(0, -1, 1) == 8 + 4 * padded

@@ -27,7 +27,9 @@ from atoll.core.settings import SettingsError, usual_H
 from atoll.core.wording import shown_speed
 from atoll.launcher.config.run_folder import file_of_run
 from atoll.launcher.config.sites import read_setup
-from atoll.simulator.prediction import HOUR_S, MEGABIT_BYTES, Prediction, predict, setup_from
+from atoll.simulator.prediction import Prediction, predict
+from atoll.simulator.prediction_input import setup_from
+from atoll.simulator.round_traffic import HOUR_S, MEGABIT_BYTES
 from atoll.tensors.sizes import DISK_SHARE
 
 

@@ -1,11 +1,11 @@
 """Measured CPU and memory costs of the syncer and the learners, per byte or per parameter.
 
-`prediction.py` multiplies these by the size of a run, for `atoll plan`. Times are CPU seconds on
-one AVX2 core of an AMD EPYC. Each section names the benchmark that measured its constants, and
-`tests/simulator/test_prediction.py` checks them against the results in `benchmarks/results/`.
+For `atoll plan`, `syncer_load.py` and `prediction.py` multiply these by the size of a run. Times
+are CPU seconds on one AVX2 core of an AMD EPYC. Each section names the benchmark that measured its
+constants, and `tests/simulator/test_prediction.py` checks them against `benchmarks/results/`.
 
 A *full copy* holds all values of a version of the model. An *increment* holds only the change from
-the previous version.
+the previous version. A *merger* is a worker process of the syncer.
 """
 
 from __future__ import annotations
@@ -68,6 +68,6 @@ def needs_per_gpu(params: int, P: int, num_gpus: int, value_bytes: int, codec: C
 
     `P` is the number of fragments, and `value_bytes` is the size of one trained value.
     """
-    owned = ceil_div(params, num_gpus)
+    owned = ceil_div(params, num_gpus)  # the parameters in one GPU's shard
     buffer_bytes = value_bytes * ceil_div(owned, P)
     return process_needs(owned, value_bytes * owned, buffer_bytes, owned, has_gpu=True, codec=codec)

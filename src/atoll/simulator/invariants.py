@@ -3,11 +3,16 @@
 Each `check_` function returns a description of every violation that it finds, or an empty list.
 `common/observe/tape/checks.py` has further checks, such as `check_learner`, which also apply to
 recordings of real runs. `TrainedSamples` checks that a whole run skips no sample of its dataset.
+
+The syncer merges each fragment of the model in *rounds*. It *calls* the fragment, which asks the
+learners for their pseudo-gradients, collects those, and then orders a merge. A pseudo-gradient that
+misses its round waits in the fragment's `fallback` for the next round.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from atoll.core.learner.state import LEAVING, OVER, LearnerState
 from atoll.core.method.state import Fragment
@@ -20,10 +25,10 @@ class Violation(AssertionError):
     """An invariant doesn't hold, which means that there is a bug in a core."""
 
 
-def require(party: str, wrong: list[str]) -> None:
-    """Raise Violation if the list `wrong` isn't empty. `party` is a learner's name or "syncer"."""
+def require(node_name: str, wrong: list[str]) -> None:
+    """Raise Violation if the list `wrong`, the result of a `check_` function, isn't empty."""
     if wrong:
-        raise Violation(f"{party}: " + "; ".join(wrong))
+        raise Violation(f"{node_name}: " + "; ".join(wrong))
 
 
 def check_syncer(state: SyncerState) -> list[str]:
@@ -33,42 +38,18 @@ def check_syncer(state: SyncerState) -> list[str]:
     """
     wrong: list[str] = []
     for fragment in state.fragments:
-        wrong += _check_fragment(fragment, state)
-        number, tracks = fragment.number, state.schedule.tracks.values()
-        due = sum(track.counts and track.step >= track.thresholds[number] for track in tracks)
-        if due != state.schedule.num_due[number]:
-            wrong.append(f"fragment {number} is due for {due} learners, but the count is wrong")
-    num_live, num_counted = len(state.trusted_live()), state.schedule.num_counted
-    if num_live != num_counted:
-        wrong.append(f"{num_live} trusted learners are live, {num_counted} are counted")
+        wrong += _check_version(fragment)
+        wrong += _check_late_pseudo_gradients(fragment, state)
+        wrong += _check_round(fragment)
+    wrong += _check_cached_counts(state)
     for name, member in state.roster.members.items():
         if member.state in (LIVE, BUSY) and not member.connected:
             wrong.append(f"{name} is {member.state} without a connection")
     return wrong
 
 
-def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
-    """Check that a learner knows each fragment's state, or will get it in a later `News` message.
-
-    Call this after the learner has handled a `News` message. It finds changes that the syncer
-    forgot to stamp, and so would never send: see `core/method/news.py`.
-    """
-    member, heard = syncer.roster.current(learner.name, learner.incarnation), learner.news_number
-    if member is None or learner.epoch != syncer.epoch or learner.phase in (LEAVING, OVER):
-        return []
-    wrong: list[str] = []
-    for fragment, holding in zip(syncer.fragments, learner.holdings, strict=True):
-        if fragment.changed > heard or fragment.version < 0:
-            continue  # later news will bring it, or there is nothing to tell yet
-        if (holding.latest, holding.digest) != (fragment.version, fragment.digest):
-            wrong.append(f"version {fragment.version} of fragment {fragment.number} is never told")
-        round = fragment.round
-        if round is not None and round.awaits(member.name) and holding.last_call < round.number:
-            wrong.append(f"the call of fragment {fragment.number} is never told")
-    return wrong
-
-
-def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
+def _check_version(fragment: Fragment) -> list[str]:
+    """Check that versions are made one at a time and in order."""
     wrong: list[str] = []
     number = fragment.number
     if fragment.round is not None and fragment.merge is not None:
@@ -77,6 +58,17 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
         wrong.append(f"fragment {number} would jump to version {fragment.merge.version}")
     if fragment.version < 0 and not fragment.at_rest:
         wrong.append(f"fragment {number} has a round before version 0")
+    last_merged_by_learner = fragment.marks
+    for name, last_merged in last_merged_by_learner.items():
+        if last_merged.version > fragment.version:
+            wrong.append(f"fragment {number} has a merge from the future: {name}")
+    return wrong
+
+
+def _check_late_pseudo_gradients(fragment: Fragment, state: SyncerState) -> list[str]:
+    """Check that each late pseudo-gradient is filed under its learner, which is still a member."""
+    wrong: list[str] = []
+    number = fragment.number
     for name, pseudo_gradient in fragment.fallback.items():
         if name not in state.roster.members:
             wrong.append(
@@ -84,41 +76,108 @@ def _check_fragment(fragment: Fragment, state: SyncerState) -> list[str]:
             )
         if pseudo_gradient.id.learner != name:
             wrong.append(f"fragment {number} keeps {pseudo_gradient.id} under {name}")
-    for name, last_merged in fragment.marks.items():
-        if last_merged.version > fragment.version:
-            wrong.append(f"fragment {number} has a merge from the future: {name}")
-    round = fragment.round
-    if round is not None:
-        twice = fragment.fallback.keys() & round.arrived.keys()
-        if twice:
-            wrong.append(f"fragment {number} has two pseudo-gradients of {sorted(twice)}")
-        tokens = 0
-        for name in round.arrived:  # a round counts what it expected, not what has arrived
-            tokens += round.expected[name]
-        if tokens != round.arrived_tokens or round.missing.keys() & round.arrived.keys():
-            wrong.append(f"the round of fragment {number} miscounts what arrived")
     return wrong
+
+
+def _check_round(fragment: Fragment) -> list[str]:
+    """Check that the open round, if there is one, counts each learner's work once."""
+    round = fragment.round
+    if round is None:
+        return []
+    wrong: list[str] = []
+    twice = fragment.fallback.keys() & round.arrived.keys()
+    if twice:
+        wrong.append(f"fragment {fragment.number} has two pseudo-gradients of {sorted(twice)}")
+    # For a learner that has delivered, a round counts the tokens that it expected from the learner,
+    # not those in the pseudo-gradient.
+    tokens = sum(round.expected[name] for name in round.arrived)
+    arrived_but_missing = round.missing.keys() & round.arrived.keys()
+    if tokens != round.arrived_tokens or arrived_but_missing:
+        wrong.append(f"the round of fragment {fragment.number} miscounts what arrived")
+    return wrong
+
+
+def _check_cached_counts(state: SyncerState) -> list[str]:
+    """Recompute the counts that the schedule of calls updates incrementally.
+
+    The schedule has a `track` for each learner: its step, and from which step on each fragment is
+    due to be called. Only the tracks of live, trusted learners count.
+    """
+    wrong: list[str] = []
+    schedule = state.schedule
+    counted = [track for track in schedule.tracks.values() if track.counts]
+    for number in range(len(state.fragments)):
+        due = sum(1 for track in counted if track.step >= track.thresholds[number])
+        if due != schedule.num_due[number]:
+            wrong.append(f"fragment {number} is due for {due} learners, but the count is wrong")
+    num_live = len(state.trusted_live())
+    if num_live != schedule.num_counted:
+        wrong.append(f"{num_live} trusted learners are live, {schedule.num_counted} are counted")
+    return wrong
+
+
+def check_heard(syncer: SyncerState, learner: LearnerState) -> list[str]:
+    """Check that a learner knows each fragment's state, or will get it in a later `News` message.
+
+    Call this after the learner has handled a `News` message. These messages are numbered, and the
+    syncer only sends a fragment whose `changed` number is above the last number that the learner
+    has received. So if the syncer changes a fragment and forgets to raise `changed`, the learner
+    never finds out (see `core/method/news.py`).
+    """
+    member = syncer.roster.current(learner.name, learner.incarnation)
+    has_syncer_restarted = learner.epoch != syncer.epoch
+    if member is None or has_syncer_restarted or learner.phase in (LEAVING, OVER):
+        return []
+    wrong: list[str] = []
+    for fragment, known in zip(syncer.fragments, learner.holdings, strict=True):
+        if fragment.changed > learner.news_number or fragment.version < 0:
+            continue  # a later message will bring it, or there is nothing to tell yet
+        if (known.latest, known.digest) != (fragment.version, fragment.digest):
+            wrong.append(f"version {fragment.version} of fragment {fragment.number} is never told")
+        round = fragment.round
+        if round is not None and round.awaits(member.name) and known.last_call < round.number:
+            wrong.append(f"the call of fragment {fragment.number} is never told")
+    return wrong
+
+
+class SampleUse(NamedTuple):
+    """One training step that used a sample."""
+
+    learner: str
+    incarnation: int
+    """Changes each time that the learner joins the run."""
+    tokens: int
+    """The learner's tokens since it joined, including this step's."""
 
 
 @dataclass(slots=True)
 class TrainedSamples:
     """Records which samples of a leased dataset have been trained on, to find any that are skipped.
 
-    A *lease* gives a site a block of samples. Samples are identified by their *place*, which is
-    their position in the run's order of the dataset.
+    A *lease* gives a site blocks of samples. A sample is identified by its position in the order in
+    which the run reads the dataset.
     """
 
-    items: dict[int, list[tuple[str, int, int]]] = field(default_factory=dict)
-    """For each place, who trained on it: the learner, its incarnation, and its token count then."""
+    items: dict[int, list[SampleUse]] = field(default_factory=dict)
+    """The steps that have used each sample, by the sample's position."""
 
-    def trained(self, learner: str, incarnation: int, tokens: int, places: list[int]) -> None:
-        """Record that a step has trained on the samples at these places."""
-        for place in places:
-            self.items.setdefault(place, []).append((learner, incarnation, tokens))
+    def record(self, learner: str, incarnation: int, tokens: int, positions: list[int]) -> None:
+        """Record that a step has trained on the samples at these positions."""
+        for position in positions:
+            self.items.setdefault(position, []).append(SampleUse(learner, incarnation, tokens))
 
     def lost_samples(self, book: LeaseBook) -> list[int]:
-        """The places that were never trained on, although their lease is used up."""
-        held = [lease.blocks for leases in book.by_life.values() for lease in leases]
-        done = sorted({*range(book.num_dealt)}.difference(book.returned, *held))
-        places = (at for block in done for at in book.places_of(range(block, block + 1)))
-        return [at for at in places if at not in self.items]
+        """The positions that were never trained on, although the syncer considers them done.
+
+        `book` is the syncer's account of the leases. A block is done if it was handed out, and is
+        neither still leased nor returned to be handed out again.
+        """
+        done = set(range(book.num_dealt)).difference(book.returned)
+        for leases in book.by_life.values():
+            for lease in leases:
+                done.difference_update(lease.blocks)
+        lost: list[int] = []
+        for block in sorted(done):
+            positions = book.places_of(range(block, block + 1))
+            lost += [position for position in positions if position not in self.items]
+        return lost

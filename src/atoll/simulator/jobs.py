@@ -3,6 +3,9 @@
 `atoll plan` (`prediction.py`) and `benchmarks/jobs.py` use this to find out how long a run and its
 rounds take. There are no tensors, only their sizes. The cores are the real ones, so their decisions
 about rounds, links and the end of the run show in the result. No failures are injected.
+
+A *round* is one merge of every fragment of the model, and the *sync interval* is its length in
+steps. The syncer lengthens it for slow links, but doesn't wait for a site that is `too_slow`.
 """
 
 from __future__ import annotations
@@ -91,53 +94,39 @@ class PlayedJob:
     """
 
     def __init__(self, job: TrainingJob, seed: int = 0, beat_s: float = 0.0) -> None:
-        self.job, self.trainers = job, Trainers(job)
-        tables = {"run": {"run": "job"}, "protocol": {"M": len(job.sites)}}
-        usual = settings_from(tables)
-        protocol = usual.protocol.for_model(job.params)
-        slower = max(1.0, beat_s / protocol.beat_s)
-        protocol = replace(
-            protocol, beat_s=slower * protocol.beat_s, silence_s=slower * protocol.silence_s
-        )
-        sizes = (math.ceil(job.params / protocol.P),) * protocol.P
-        up, down = usual.uplink, usual.merge.downlink_codec
-        run = replace(
-            usual.run,
-            layout="layout",
-            budget_tokens=job.tokens,
-            fragment_sizes=sizes,
-            up_bytes=encoded_bytes(up, job.params),
-            down_bytes=encoded_bytes(down, job.params),
-            coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, job.params)),
-        )
-        conditions = Conditions(
-            seed,
-            sizes=body_sizes(sizes, up, down, job.dtype),
-            check=False,
-            is_new_model=job.is_new,
-            busy_s=job.merging_s / protocol.P,
-            syncer_link=job.syncer_link,
-            storing_s=job.storing_s / protocol.P,
-        )
-        self.world = World(protocol, run, list(job.sites), conditions, self.trainers)
+        self.job = job
+        self.trainers = Trainers(job)
+        self.world = _make_world(job, self.trainers, seed, beat_s)
         self.start_s = 0.0
-        """When version 0 was saved, and every site that wasn't too slow had begun to train."""
+        """When the initial weights were saved, and all sites that aren't too slow were training."""
         self.skipped_s = 0.0
         """The time that `play_enough` has extrapolated instead of simulating it."""
-        self.interval, self.tau = SyncInterval(), 1
-        """The sync interval, and tau (the steps from a fragment's call to its install), of the last
-        round in which no site was missing or catching up."""
+        self.interval = SyncInterval()
+        """The sync interval of the last typical round (see `_note_round`)."""
+        self.tau = 1
+        """In that round, the steps from the request for a fragment to its install at the sites."""
         self.world.recorders.append(self._note_round)
 
-    def _note_round(self, party: str, now_s: float, event: object, effects: list[Effect]) -> None:
-        """Update `interval` and `tau` whenever a pseudo-gradient arrives at the syncer."""
+    def _note_round(
+        self, node_name: str, now_s: float, event: object, effects: list[Effect]
+    ) -> None:
+        """Update `interval` and `tau` whenever a pseudo-gradient arrives at the syncer.
+
+        The interval is temporarily different while a site's link hasn't been measured yet, or while
+        the slowest link works off a backlog. Such an interval is only taken if there is no other.
+        """
         if not isinstance(event, UploadArrived):
             return
         state = self.world.syncer.core.state
-        round, link = state.fragments[event.pseudo_gradient.fragment].round, state.interval.link
-        is_transient = state.interval.is_awaiting or (link is not None and link.is_catching_up)
-        if not (is_transient and self.interval.steps):
-            self.interval, self.tau = state.interval, round.tau if round else self.tau
+        slowest_link = state.interval.link
+        has_backlog = slowest_link is not None and slowest_link.is_catching_up
+        is_temporary = state.interval.is_awaiting or has_backlog
+        if is_temporary and self.interval.steps:
+            return
+        self.interval = state.interval
+        open_round = state.fragments[event.pseudo_gradient.fragment].round
+        if open_round is not None:
+            self.tau = open_round.tau
 
     @property
     def took_s(self) -> float:
@@ -151,37 +140,50 @@ class PlayedJob:
         return self
 
     def play_enough(self) -> PlayedJob:
-        """Simulate the beginning and the end of the job, and extrapolate the time between them."""
-        world, state = self.world, self.world.syncer.core.state
+        """Simulate the beginning and the end of the job, and extrapolate the time between them.
+
+        Once the sync interval has settled, the remaining tokens are divided by the sites' speed.
+        The run is then stopped early, so that its last merges and downloads are simulated too.
+        """
+        world = self.world
+        state = world.syncer.core.state
         self._run_until_training(MAX_EVENTS)
-
-        def has_seen_enough() -> bool:
-            if state.phase != TRAINING or world.counts.events > MAX_EVENTS:
-                return True
-            num_steps = sum(node.step for node in world.learners.values())
-            has_rounds = state.tally.merges >= ENOUGH_ROUNDS * world.settings.P
-            return num_steps >= ENOUGH_STEPS and has_rounds and not state.interval.is_awaiting
-
-        world.run_until(has_seen_enough, math.inf)
-        if state.phase in (INITIAL, TRAINING):
+        world.run_until(self._has_seen_enough, math.inf)
+        if not self._is_ending():
             tokens_s = sum(self._tokens_s(spec) for spec in self._counted_sites())
-            left = state.workload.length.total(world.run) - state.workload.progress
-            self.skipped_s = max(0.0, left) / tokens_s
+            tokens_left = state.workload.length.total(world.run) - state.workload.progress
+            self.skipped_s = max(0.0, tokens_left) / tokens_s
             world.syncer.tell(StopAsked("the rest is extrapolated"))
         world.run_until(lambda: self._is_over() or world.counts.events > 2 * MAX_EVENTS, math.inf)
         return self
 
+    def _has_seen_enough(self) -> bool:
+        """Whether the rest can be extrapolated, or there is no point in simulating more."""
+        world = self.world
+        state = world.syncer.core.state
+        if state.phase != TRAINING or world.counts.events > MAX_EVENTS:
+            return True
+        num_steps = sum(node.step for node in world.learners.values())
+        has_enough_rounds = state.tally.merges >= ENOUGH_ROUNDS * world.settings.P
+        are_links_measured = not state.interval.is_awaiting
+        return num_steps >= ENOUGH_STEPS and has_enough_rounds and are_links_measured
+
     def _run_until_training(self, max_events: float) -> None:
-        world, state = self.world, self.world.syncer.core.state
+        """Simulate until all counted sites train, and set `start_s`. A short run may end first."""
+        world = self.world
+        state = world.syncer.core.state
 
         def has_begun() -> bool:
             phases = (world.learners[spec.name].core.state.phase for spec in self._counted_sites())
             is_training = state.phase != INITIAL and all(phase == TRAINING for phase in phases)
-            is_ending = state.phase not in (INITIAL, TRAINING)
-            return is_training or is_ending or world.counts.events > max_events
+            return is_training or self._is_ending() or world.counts.events > max_events
 
         world.run_until(has_begun, math.inf)
         self.start_s = world.clock.now_s
+
+    def _is_ending(self) -> bool:
+        """Whether the syncer has begun to end the run, or has ended it."""
+        return self.world.syncer.core.state.phase not in (INITIAL, TRAINING)
 
     def _counted_sites(self) -> list[SiteSpec]:
         """The sites that rounds wait for: all except those whose link is too slow."""
@@ -195,7 +197,40 @@ class PlayedJob:
 
     def _is_over(self) -> bool:
         """Whether the run is over at all counted sites, ignoring those that never took a step."""
-        if self.world.syncer.core.state.phase in (INITIAL, TRAINING):
+        if not self._is_ending():
             return False
         nodes = (self.world.learners[spec.name] for spec in self._counted_sites())
         return all(node.core.state.phase == OVER or not node.step for node in nodes)
+
+
+def _make_world(job: TrainingJob, payload: Payload, seed: int, beat_s: float) -> World:
+    """Build a world with the default settings for a model of this size, in equal fragments."""
+    defaults = settings_from({"run": {"run": "job"}, "protocol": {"M": len(job.sites)}})
+    protocol = defaults.protocol.for_model(job.params)
+    # With rarer heartbeats, the syncer also has to tolerate a longer silence.
+    slowdown = max(1.0, beat_s / protocol.beat_s)
+    protocol = replace(
+        protocol, beat_s=slowdown * protocol.beat_s, silence_s=slowdown * protocol.silence_s
+    )
+    fragment_sizes = (math.ceil(job.params / protocol.P),) * protocol.P
+    up_codec = defaults.uplink
+    down_codec = defaults.merge.downlink_codec
+    run = replace(
+        defaults.run,
+        layout="layout",  # stands in for the digest of the model's layout
+        budget_tokens=job.tokens,
+        fragment_sizes=fragment_sizes,
+        up_bytes=encoded_bytes(up_codec, job.params),
+        down_bytes=encoded_bytes(down_codec, job.params),
+        coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, job.params)),
+    )
+    conditions = Conditions(
+        seed,
+        sizes=body_sizes(fragment_sizes, up_codec, down_codec, initial=job.dtype),
+        check=False,
+        is_new_model=job.is_new,
+        busy_s=job.merging_s / protocol.P,
+        syncer_link=job.syncer_link,
+        storing_s=job.storing_s / protocol.P,
+    )
+    return World(protocol, run, list(job.sites), conditions, payload)

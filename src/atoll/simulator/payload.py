@@ -3,6 +3,10 @@
 The simulated learners and the syncer call a `Payload` wherever a real run would touch the model or
 the training loop. Tests use this base class, which does almost nothing. `training/tensors.py`
 overrides it with real training.
+
+For each merge of a fragment of the model, the methods are called in this order: `cut` and `upload`
+for each learner, `merge` once, and then `fetch` and `install` for each learner. A *pseudo-gradient*
+is the change that a learner's training has made to the fragment. `forget` releases it.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ class Payload:
         """Free the learner's copy of pseudo-gradient `number`."""
 
     def initial(self, learner: str, fragment: int) -> str:
-        """Take version 0 of a fragment from this learner. Returns its digest."""
+        """Take a fragment's initial weights (version 0) from this learner. Returns their digest."""
         return f"{fragment}:0"
 
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:

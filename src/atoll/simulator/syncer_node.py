@@ -1,7 +1,11 @@
 """A simulated syncer: passes events to the real `SyncerCore`, and carries out its effects.
 
-It stands in for `syncer/driver.py`, the mergers and the disk. The snapshot and the log survive
-`kill`, and `start` restores the run from them. Everything else, such as pseudo-gradients, is lost.
+The core is the syncer's state machine, and its *effects* are requests such as "merge these". This
+class stands in for `syncer/driver.py`, the worker processes that merge, and the disk.
+
+The disk holds a snapshot of the core's state, and a log of what has happened since: the merges, and
+*records*, which are other decisions that have to survive a crash. Both survive `kill`, and `start`
+restores the run from them. Everything else, such as pseudo-gradients, is lost.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ class SyncerNode:
         self.world = world
         self.alive = True
         self.process_number = 0
+        """Changes at each kill and start, which drops the old process's scheduled actions."""
         self.epoch = 1
         """Increases by one each time that the syncer restarts."""
         self.disk_full = False
@@ -37,15 +42,16 @@ class SyncerNode:
         self.first_digests: dict[int, str] = {}
         """The digest of version 0 of each fragment that has been stored, by fragment number."""
         self.increment_sizes: list[list[float]] = [[] for _ in range(world.settings.P)]
-        """For each fragment, each increment's size as a fraction of the usual size."""
+        """For each fragment, the download size of each merge, as a fraction of the usual size."""
         self.core = SyncerCore(world.settings, world.run)
-        self.kept = self.core.durable()
+        self.snapshot = self.core.durable()
         """The latest snapshot of the core's state."""
         self.log: list[ev.MergeRecovered | ev.RecordRecovered] = []
-        """The merges and records that aren't in the snapshot yet."""
+        """The merges and records that aren't in the snapshot, as the events that replay them."""
         self.bodies: dict[str, bytes] = {}
         """The bytes of the pseudo-gradients that are waiting to be merged."""
         self._busy_until_s = 0.0
+        """When all merges that have been ordered will have been computed."""
 
     # ------------------------------------------------------------ driving the core
 
@@ -55,7 +61,7 @@ class SyncerNode:
             return
         for effect in self.world.handle(self.name, self.core, event):
             self._carry_out(effect)
-        self.world.arm(self)
+        self.world.set_timer(self)
 
     def _carry_out(self, effect: fx.Effect) -> None:
         match effect:
@@ -70,83 +76,91 @@ class SyncerNode:
             case fx.Close():
                 node = self.world.learners[effect.learner]
                 if node.core.state.process == effect.process:
-                    node.disconnect("closed by the syncer", told=True)
+                    node.disconnect("closed by the syncer", learner_notices=True)
             case _:
                 assert isinstance(effect, fx.Note | fx.Refuse), effect
 
-    def contribute(self, pseudo_gradient: PseudoGradient, body: bytes, defect: str) -> None:
+    def receive_upload(self, pseudo_gradient: PseudoGradient, body: bytes, defect: str) -> None:
         """Receive an uploaded pseudo-gradient. `defect` says what is wrong with it, if anything."""
         if self.alive:
             self.bodies.setdefault(_key(pseudo_gradient), body)
             self.tell(ev.UploadArrived(pseudo_gradient, defect))
 
-    def initial(self, fragment: int, digest: str) -> None:
-        """Receive version 0 of a fragment, and store it unless another site was first."""
+    def receive_initial(self, fragment: int, digest: str) -> None:
+        """Receive a fragment's initial weights, and store them unless another site was first."""
         if self.alive and fragment not in self.first_digests:
             self.first_digests[fragment] = digest
-            self._append_to_log(ev.MergeRecovered(fx.Merge(fragment, 0), digest))
+            self._append_to_log(ev.MergeRecovered(fx.Merge(fragment, version=0), digest))
             self.tell(ev.InitialStored(fragment, digest))
 
     # ------------------------------------------------------------ the disk
 
     def _merge(self, order: fx.Merge) -> None:
-        """Merge after the earlier merges. The result is logged first and reported a moment later,
-        so that a kill can fall between the two.
+        """Queue a merge behind the earlier merges.
+
+        Its latency has two halves: the result is logged after the first, and reported to the core
+        after the second. So a kill can fall between the two.
         """
-        half_s, busy_s = self.world.conditions.merge_s / 2, self.world.conditions.busy_s
+        conditions = self.world.conditions
         now_s = self.world.clock.now_s
-        self._busy_until_s = max(self._busy_until_s, now_s) + busy_s
+        self._busy_until_s = max(self._busy_until_s, now_s) + conditions.busy_s
+        delay_s = self._busy_until_s - now_s + conditions.merge_s / 2
+        self._after(
+            delay_s, lambda: self._merge_and_log(order, conditions.busy_s, conditions.merge_s / 2)
+        )
 
-        def durable() -> None:
-            if self.disk_full:
-                failed = ev.MergeFailed(order.fragment, order.version, "disk_full", "disk is full")
-                self.tell(failed)
-                return
-            bodies = {
-                _key(p.pseudo_gradient): self.bodies.get(_key(p.pseudo_gradient), b"")
-                for p in order.terms
-            }
-            digest = self.world.payload.merge(order, bodies)
-            self._append_to_log(ev.MergeRecovered(order, digest))
-            size = self.world.run.coding_sizes.get(order.coding, 1.0)
-            self.increment_sizes[order.fragment].append(size)
-            merged = ev.Merged(
-                order.fragment,
-                order.version,
-                digest,
-                self.world.payload.outliers,
-                self.world.payload.cosines,
-                took_s=busy_s,
-                is_new_model=self.world.conditions.is_new_model,
-            )
-            self._after(half_s, lambda: report(merged))
+    def _merge_and_log(self, order: fx.Merge, took_s: float, report_after_s: float) -> None:
+        if self.disk_full:
+            self.tell(ev.MergeFailed(order.fragment, order.version, "disk_full", "disk is full"))
+            return
+        payload = self.world.payload
+        keys = [_key(term.pseudo_gradient) for term in order.terms]
+        digest = payload.merge(order, {key: self.bodies.get(key, b"") for key in keys})
+        self._append_to_log(ev.MergeRecovered(order, digest))
+        relative_size = self.world.run.coding_sizes.get(order.coding, 1.0)
+        self.increment_sizes[order.fragment].append(relative_size)
+        merged = ev.Merged(
+            order.fragment,
+            order.version,
+            digest,
+            payload.outliers,
+            payload.cosines,
+            took_s=took_s,
+            is_new_model=self.world.conditions.is_new_model,
+        )
 
-        def report(merged: ev.Merged) -> None:
-            for term in order.terms:
-                self.bodies.pop(_key(term.pseudo_gradient), None)
+        def report() -> None:
+            for key in keys:
+                self.bodies.pop(key, None)
             self.tell(merged)
 
-        self._after(self._busy_until_s - now_s + half_s, durable)
+        self._after(report_after_s, report)
 
     def _persist(self, order: fx.Persist) -> None:
-        def durable() -> None:
+        """Write a record to the log. That takes as long as logging a merge."""
+
+        def write() -> None:
             self._append_to_log(ev.RecordRecovered(order.number, order.kind, order.fields))
             self.tell(ev.Persisted(order.number))
 
-        self._after(self.world.conditions.merge_s / 2, durable)
+        self._after(self.world.conditions.merge_s / 2, write)
 
     def _append_to_log(self, written: ev.MergeRecovered | ev.RecordRecovered) -> None:
         """Add a log entry. If a snapshot is due, take it, and drop the entries that it covers."""
         self.log.append(written)
         if len(self.log) < SNAPSHOT_EVERY:
             return
-        self.kept = self.core.durable()
+        self.snapshot = self.core.durable()
         self.log = [entry for entry in self.log if not self._is_in_snapshot(entry)]
 
     def _is_in_snapshot(self, entry: ev.MergeRecovered | ev.RecordRecovered) -> bool:
         if isinstance(entry, ev.MergeRecovered):
-            return entry.merge.version <= self.kept.fragments[entry.merge.fragment].version
-        return entry.number <= self.kept.record_number and entry.number not in self.kept.pending
+            return entry.merge.version <= self.snapshot.fragments[entry.merge.fragment].version
+        # A record that was still being written at the time of the snapshot is `pending` in it.
+        return (
+            entry.number <= self.snapshot.record_number
+            and entry.number not in self.snapshot.pending
+        )
 
     # ------------------------------------------------------------ the process
 
@@ -156,7 +170,7 @@ class SyncerNode:
             self.alive = False
             self.process_number += 1
             for learner in self.world.learners.values():
-                learner.disconnect("the syncer is gone", told=True)
+                learner.disconnect("the syncer is gone", learner_notices=True)
 
     def start(self) -> None:
         """Start a new process. It restores the run from disk, with the next epoch."""
@@ -166,7 +180,7 @@ class SyncerNode:
         self.process_number += 1
         self.epoch += 1
         self.bodies = {}
-        self.core = SyncerCore.restore(self.world.settings, self.world.run, self.kept)
+        self.core = SyncerCore.restore(self.world.settings, self.world.run, self.snapshot)
         for entry in self.log:
             self.tell(entry)
         self.tell(ev.Restarted(self.epoch))
@@ -183,4 +197,5 @@ class SyncerNode:
 
 
 def _key(pseudo_gradient: PseudoGradient) -> str:
+    """The pseudo-gradient's key in `SyncerNode.bodies`."""
     return f"{pseudo_gradient.id}/{pseudo_gradient.fragment}"

@@ -20,6 +20,9 @@ from atoll.tensors.settings import Codec
 from atoll.tensors.sizes import encoded_bytes
 from atoll.tensors.tiles import bytes_of, tiles_of
 
+ALWAYS_SENT_INCREMENTS = 2
+"""The syncer sends up to this many increments as they are, even if a full copy were smaller."""
+
 
 @dataclass(frozen=True, slots=True)
 class BodySizes:
@@ -32,30 +35,35 @@ class BodySizes:
     full: tuple[int, ...] = ()
     """The size of a full copy."""
     initial: tuple[int, ...] = ()
-    """The size of version 0. If empty, version 0 is as large as any other full copy."""
+    """The size of version 0, the initial weights. If empty, it is the size of a full copy."""
 
     def upload_bytes(self, fragment: int) -> int:
         """Bytes that a learner sends for one pseudo-gradient."""
         return self.up[fragment] if self.up else 0
 
-    def news_bytes(
-        self, fragment: int, base: int, version: int, sizes: Sequence[float] = ()
+    def download_bytes(
+        self, fragment: int, base: int, version: int, relative_sizes: Sequence[float] = ()
     ) -> int:
         """Bytes that a learner downloads to get from version `base` (-1: it has none) to `version`.
 
         Like a real learner, it downloads the increments in between, or a full copy if that is
         smaller or the increments are no longer kept. If some increments were encoded with fewer
-        bits, `sizes` holds each increment's size as a fraction of the usual size.
+        bits, `relative_sizes` holds each increment's size as a fraction of the usual size.
         """
         if not self.down:
             return 0
-        num_missing, full_bytes = version - base, self.full[fragment]
+        full_bytes = self.full[fragment]
         if base < 0:
             return self.initial[fragment] if self.initial and version == 0 else full_bytes
-        num_usual = sum(sizes[base:version]) if sizes else num_missing
-        num_bytes = round(num_usual * self.down[fragment])
-        are_cheaper = num_missing <= 2 or num_bytes <= full_bytes
-        return num_bytes if num_usual <= KEPT_INCREMENTS and are_cheaper else full_bytes
+        num_missing = version - base
+        # Their size in usual increments, which is also the unit of how many the syncer keeps.
+        total_size = sum(relative_sizes[base:version]) if relative_sizes else num_missing
+        if total_size > KEPT_INCREMENTS:
+            return full_bytes
+        increments_bytes = round(total_size * self.down[fragment])
+        if num_missing <= ALWAYS_SENT_INCREMENTS:
+            return increments_bytes
+        return min(increments_bytes, full_bytes)
 
 
 def body_sizes(
@@ -75,7 +83,7 @@ def body_sizes(
             for fragment in fragments
         )
 
-    return BodySizes(sizes(up), sizes(down), sizes("fp32"), sizes(initial))
+    return BodySizes(up=sizes(up), down=sizes(down), full=sizes("fp32"), initial=sizes(initial))
 
 
 @dataclass(slots=True)

@@ -128,12 +128,12 @@ def test_syncer_that_has_forgotten_what_was_read_still_grants_leases() -> None:
     run.go(34.0)
     assert len(leases_of(run)) > 20
     syncer = run.world.syncer
-    syncer.kept = syncer.core.durable()
+    syncer.snapshot = syncer.core.durable()
     for (
         life,
         leases,
-    ) in syncer.kept.workload.leases.by_life.items():  # only grants are written at once
-        syncer.kept.workload.leases.by_life[life] = [
+    ) in syncer.snapshot.workload.leases.by_life.items():  # only grants are written at once
+        syncer.snapshot.workload.leases.by_life[life] = [
             Lease(at.number, at.block, True) for at in leases
         ]
     syncer.kill()

@@ -21,7 +21,7 @@ from msgspec import Meta
 from atoll.core.placeholders import placeholders_in
 from atoll.core.settings import SettingsError
 from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, read_toml, read_with
-from atoll.simulator import prediction
+from atoll.simulator import prediction_input
 from atoll.syncer.settings import SyncerSettings, from_table
 
 SYNCER, HERE = "syncer", "here"
@@ -49,7 +49,7 @@ class LaunchTable:
     """Names of environment variables to pass on from this machine."""
     at: str = ""
     """A bucket or a shared folder that holds the run, instead of the syncer's disk."""
-    max_alone_s: prediction.Amount = 1800.0
+    max_alone_s: prediction_input.Amount = 1800.0
     """A site exits when the syncer hasn't answered for this long; 0: never."""
     wait_for_optimizer: bool = False
     """Don't stop a command that updates weights without a torch optimizer. Set this if those
@@ -64,9 +64,9 @@ class SiteTable:
     """Up to 40 letters and digits, with `-` or `_` between them."""
     on: str = ""
     """Where to run, such as `"ssh://me@box"`. By default, the syncer runs where a site does."""
-    count: prediction.Count = 1
+    count: prediction_input.Count = 1
     """How many identical sites to start. The second is called `NAME-2`."""
-    nodes: prediction.Count = 1
+    nodes: prediction_input.Count = 1
     """How many machines train together as this one site."""
     gpus: int | str = 0
     """GPUs per node: `8`, or `"A100:8"`. On Kubernetes the kind is the node's label
@@ -91,7 +91,7 @@ class SiteTable:
     autoscales: bool = False
     """With Kubernetes and Ray: start even if no node has room yet, because the cluster adds
     nodes."""
-    price_per_hour: prediction.Amount = 0.0
+    price_per_hour: prediction_input.Amount = 0.0
     """The hourly price of all of the site's nodes together."""
     options: dict[str, Any] = field(default_factory=dict)
     """Further options for the engine (SSH, Slurm, Kubernetes, ...) that `on` selects."""
@@ -151,7 +151,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
 
     `name` is the run's name, unless the file sets one.
     """
-    left_out = {*TABLES, *_keys(prediction.Setup)}
+    left_out = {*TABLES, *_keys(prediction_input.Setup)}
     settings = {key: value for key, value in plain.items() if key not in left_out}
     tables = plain.get("site", [])
     if not isinstance(tables, list):
@@ -163,7 +163,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
-    syncer = _site_table(plain.get(SYNCER, {}), prediction.SyncerPlace, SYNCER, launch)
+    syncer = _site_table(plain.get(SYNCER, {}), prediction_input.SyncerPlace, SYNCER, launch)
     for key in ("name", "count", "nodes", "command"):
         if key in plain.get(SYNCER, {}):
             raise SettingsError(f"[syncer] {key} is only for sites: remove it")
@@ -178,7 +178,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
             if key in table:
                 name = table["name"]
                 raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
-        site = _site_table(table, prediction.PredictedSite, f"site {table['name']}", launch)
+        site = _site_table(table, prediction_input.PredictedSite, f"site {table['name']}", launch)
         if not site.command:
             raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
         placeholders_in(site.command)  # raises for an invalid placeholder
@@ -204,13 +204,13 @@ def read_settings(path: Path, name: str) -> SyncerSettings:
     return read_sites(path, name).run_file() if "site" in read_toml(path) else read_run_file(path)
 
 
-def read_setup(path: Path) -> prediction.Setup:
+def read_setup(path: Path) -> prediction_input.Setup:
     """Read a file for `atoll plan`: `params`, the [[site]] tables, [syncer], and a budget."""
-    return read_with(path, lambda plain: prediction.setup_from(_for_prediction(plain)))
+    return read_with(path, lambda plain: prediction_input.setup_from(_for_prediction(plain)))
 
 
 def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a run file's tables to the input of `prediction.setup_from`.
+    """Convert a run file's tables to the input of `prediction_input.setup_from`.
 
     This drops the keys that only `atoll up` reads. A file in which no site has `on` was written for
     `atoll plan` alone, and is returned unchanged.
@@ -226,7 +226,7 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in table.items() if key in _keys(kind)}
 
     sites = [
-        only(table, prediction.PredictedSite) | {"name": name}
+        only(table, prediction_input.PredictedSite) | {"name": name}
         for table in tables
         for name in names_of(table["name"], table.get("count", 1))
     ]
@@ -238,8 +238,8 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
     run, length = file.settings["run"], {}
     if not {"tokens", "steps"} & plain.keys():
         length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
-    syncer = only(plain.get(SYNCER, {}), prediction.SyncerPlace)
-    return {**length, **only(plain, prediction.Setup), SYNCER: syncer, "site": sites}
+    syncer = only(plain.get(SYNCER, {}), prediction_input.SyncerPlace)
+    return {**length, **only(plain, prediction_input.Setup), SYNCER: syncer, "site": sites}
 
 
 def names_of(name: str, count: int) -> list[str]:

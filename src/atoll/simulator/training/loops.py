@@ -3,6 +3,13 @@
 The kind of script determines how the sites divide the work. A `Script` tells `RunTensors`
 (`tensors.py`) two things: the plan with which a site joins (its job and assignment), and the
 samples that each step trains on. One instance serves all sites, and `name` is always a site's name.
+
+A `Job` is the user's training as one machine would run it, and an assignment says how the run
+divides it. For example, for 1,000 steps of 32 samples on four sites:
+
+    TrainerScript       each site takes steps of 8 samples, until the run ends it
+    SlicedScript        each site takes 1,000 steps, on its slice of every batch
+    PlaceholderScript   each site takes 1,000 steps of 8 samples, or 250 steps of 32
 """
 
 from __future__ import annotations
@@ -37,7 +44,8 @@ class Script:
     set, the learning rate schedule follows the loop's own steps."""
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
-        self.task, self.num_sites = task, settings.protocol.M
+        self.task = task
+        self.num_sites = settings.protocol.M
 
     def plan(self, name: str, site: SimulatedSite) -> Plan | None:
         """The plan with which the site joins, or None if the script doesn't describe its job."""
@@ -48,7 +56,7 @@ class Script:
         return site.batch_size or self.task.batch_size
 
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
-        """Called when a site's process starts. `heard` returns its latest state of the run."""
+        """Called when a site's process starts. `heard()` returns the syncer's latest news."""
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
         """The dataset indices for the site's next step."""
@@ -60,35 +68,58 @@ class Script:
 
 
 class TrainerScript(Script):
-    """A trainer with an adapter, which divides its gradient accumulation among the sites."""
+    """A supported trainer, whose gradient accumulation is divided among the sites."""
 
     @property
     def _division(self) -> int:
+        """The factor by which each site's batch is smaller than the task's."""
         return division_of(self.task.accumulation or self.task.batch_size, self.num_sites)
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
-        data = Data(self.batch_size(site), digest=SAME)
-        if site.rows is not None:
-            data = Data(data.batch_size, num_rows=len(site.rows), digest=name)
-        return Plan.of(Job(data, self._division, self.task.steps), self._division)
+        if site.rows is None:
+            data = Data(self.batch_size(site), digest=SAME)
+        else:  # the site has its own dataset, so its digest must differ from the others'
+            data = Data(self.batch_size(site), num_rows=len(site.rows), digest=name)
+        job = Job(data, accumulation=self._division, steps=self.task.steps)
+        return Plan.of(job, self._division)
 
     def batch_size(self, site: SimulatedSite) -> int:
         return self.task.batch_size // self._division
 
 
+class FixedBatches:
+    """A list of batches with the interface `Order`, through which a `Slicer` reads a data loader.
+
+    The list holds all of the task's steps, so the slicer sees one long epoch.
+    """
+
+    def __init__(self, batches: list[list[int]]) -> None:
+        self.batches = batches
+
+    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
+        """The batches from `first` up to `stop`, which may be infinite."""
+        return iter(self.batches[first : int(min(stop, len(self.batches)))])
+
+
 class SlicedScript(Script):
     """A plain loop that runs to its own end. All sites draw the same sequence of batches, and each
-    site trains on its own slice of every batch.
+    site trains on its own slice of every batch. The real `Slicer` picks that slice.
     """
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         super().__init__(task, settings)
         self._min_samples = max(MIN_SLICE_SAMPLES, settings.job.least_rows)
-        self.own_steps, num_samples = task.steps, len(task.data)
+        """The fewest samples that a slice may have."""
+        self.own_steps = task.steps
+        num_samples = len(task.data)
         num_epochs = 1 + task.steps * task.batch_size // num_samples
         order = torch.cat([torch.randperm(num_samples) for _ in range(num_epochs)])
-        self._batches = [batch.tolist() for batch in torch.split(order, task.batch_size)]
-        self._readers: dict[str, tuple[Slicer, Iterator[Any]]] = {}
+        self._order = FixedBatches(
+            [batch.tolist() for batch in torch.split(order, task.batch_size)]
+        )
+        self._slicers: dict[str, Slicer] = {}
+        self._slices: dict[str, Iterator[Any]] = {}
+        """For each site, its slices of the remaining batches."""
 
     def plan(self, name: str, site: SimulatedSite) -> Plan:
         data = Data(self.task.batch_size, order="indexed", digest=SAME)
@@ -96,23 +127,24 @@ class SlicedScript(Script):
             Job(data, steps=self.own_steps, ends_itself=True, least_rows=self._min_samples)
         )
 
-    def between(self, epoch: int, first: int, stop: float) -> Iterator[Any]:
-        """Implements `Order`: batches `first` to `stop`. One list holds all epochs."""
-        return iter(self._batches[first : int(min(stop, len(self._batches)))])
-
     def start(self, name: str, site: SimulatedSite, heard: Heard) -> None:
-        slicer = Slicer(self.plan(name, site).job, heard)
-        hand = LoaderState(self, self, len(self._batches), self.task.batch_size, start=0)
-        self._readers[name] = slicer, slicer.epoch(hand, 0)
+        loader = LoaderState(
+            common=self._order,
+            own=self._order,
+            num_batches=len(self._order.batches),
+            batch_samples=self.task.batch_size,
+            start=0,
+        )
+        self._slicers[name] = Slicer(self.plan(name, site).job, heard)
+        self._slices[name] = self._slicers[name].epoch(loader, 0)
 
     def next_samples(self, name: str, loop: Loop, site: SimulatedSite) -> Tensor:
-        slicer, batches = self._readers[name]
-        samples = torch.tensor(next(batches))
-        slicer.stepped()
+        samples = torch.tensor(next(self._slices[name]))
+        self._slicers[name].stepped()
         return samples
 
     def received(self, name: str) -> Received:
-        return Received(sliced=self._readers[name][0].progress)
+        return Received(sliced=self._slicers[name].progress)
 
 
 class PlaceholderScript(Script):
@@ -122,9 +154,11 @@ class PlaceholderScript(Script):
 
     def __init__(self, task: Task, settings: SyncerSettings) -> None:
         super().__init__(task, settings)
-        command = f"{{batch:{task.batch_size}}} {task.steps}"
+        # Let the real code fill in a command of two numbers: "{batch:32} 1000" becomes "8 1000".
         if task.loop == "marked length":
             command = f"{task.batch_size} {{length:{task.steps}}}"
+        else:
+            command = f"{{batch:{task.batch_size}}} {task.steps}"
         command, self._placeholders = divided(command, self.num_sites)
         self._batch_size, self.own_steps = map(int, command.split())
 

@@ -1,7 +1,8 @@
 """`atoll.simulate`: trains a task at several simulated sites, and scores the merged model.
 
-`simulate` checks its arguments, builds a `World` whose payload is real tensors (`tensors.py`),
-schedules the failures, and runs the clock until the run ends, diverges or gets stuck.
+`simulate` checks its arguments, builds a `World` (simulated sites and a syncer on a virtual clock),
+schedules the failures, and runs the clock until the run ends, diverges or gets stuck. The world
+decides what happens when, and `RunTensors` does the real training and merging.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from atoll.core.settings import (
     refuse_unknown,
 )
 from atoll.simulator.network import SiteSpec
-from atoll.simulator.training.merger import MergeFunction, OuterFunction
+from atoll.simulator.training.own_merger import MergeFunction, OuterFunction
 from atoll.simulator.training.site import MEGABIT_BYTES, Failure, SimulatedSite
 from atoll.simulator.training.task import Curve, Task, progress_bar
 from atoll.simulator.training.tensors import RunTensors
@@ -35,11 +36,14 @@ from atoll.tensors.settings import MergeSettings, Merging, OuterSettings
 from atoll.tensors.sizes import coding_sizes, encoded_bytes
 
 MERGE_S = 0.2
+"""The simulated duration of a merge."""
+FOREVER_S = 1e9
+"""Stands in for an infinite duration where the clock needs a number."""
 MISCOUNT = 50
 """The factor by which a miscounting site overstates its number of samples."""
 STUCK_S = 3 * 3600.0
-"""A simulation gives up after about this long without a merge. This is longer than any deadline of
-the cores. A run whose sites are all gone has no deadline, and would wait forever."""
+"""A simulation gives up after about this long without a merge. This is longer than any timeout of
+the protocol. A run whose sites are all gone has no timeout, and would wait forever."""
 TABLES: Mapping[str, Any] = {
     "run": RunSettings,
     "protocol": ProtocolSettings,
@@ -48,6 +52,7 @@ TABLES: Mapping[str, Any] = {
     "job": JobSettings,
 }
 KEYS = ("recipe", "uplink", *TABLES)
+"""The keys that the `settings` argument may have."""
 
 
 @dataclass
@@ -123,23 +128,25 @@ def simulate(
     described = [SimulatedSite()] * sites if isinstance(sites, int) else list(sites)
     if all(site.is_guest for site in described) or not task.steps:
         raise SettingsError("a run needs a step, and a site that isn't a guest: add that")
-    _check_own_step(merge, outer, settings or {})
+    _check_own_merging(merge, outer, settings or {})
     named = {_name_of(number): site for number, site in enumerate(described)}
     first = task.first_model(seed)
-    run = _settings(task, described, settings or {}, is_own_step=bool(merge or outer))
+    run = _settings(task, described, settings or {}, has_own_merging=bool(merge or outer))
     numel = sum(tensor.numel() for tensor in first.parameters() if tensor.requires_grad)
     run = replace(run, protocol=run.protocol.for_model(numel))
-    tensors = RunTensors(task, first, named, run)
-    tensors.merge_with(merge, outer)
-    world = tensors.world = _world_of(tensors, named, run, seed)
+    tensors = RunTensors(task, first, named, run, merge, outer)
+    world = _make_world(tensors, named, run, seed)
+    tensors.world = world
     last_event_s = _schedule_failures(world, named, syncer_failures)
     curve, why = _run_to_end(task, tensors, num_scores, last_event_s)
 
     def train_data_parallel() -> Curve:
-        alone, step_s = task.alone(seed, num_scores), _data_parallel_step_s(described, numel)
+        alone = task.alone(seed, num_scores)
+        step_s = _data_parallel_step_s(described, numel)
         return replace(alone, seconds=[steps * step_s for steps in alone.steps])
 
-    core, nodes = world.syncer.core, world.learners.values()
+    core = world.syncer.core
+    nodes = world.learners.values()
     return Simulation(
         curve=curve,
         model=tensors.model(),
@@ -153,7 +160,7 @@ def simulate(
     )
 
 
-def _check_own_step(merge: object, outer: object, tables: Mapping[str, Any]) -> None:
+def _check_own_merging(merge: object, outer: object, tables: Mapping[str, Any]) -> None:
     """Raise SettingsError if the caller's `merge` or `outer` argument can't be used."""
     if merge is not None and not callable(merge):
         fix = 'a rule of Atoll\'s goes into settings={"merge": {"rule": ...}}'
@@ -183,29 +190,32 @@ def _name_of(number: int) -> str:
 
 
 def _settings(
-    task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], is_own_step: bool
+    task: Task, sites: Sequence[SimulatedSite], tables: Mapping[str, Any], has_own_merging: bool
 ) -> SyncerSettings:
-    """Check the caller's settings, and add the simulation's defaults. `is_own_step` says whether
-    the caller has replaced the merge rule or the outer optimizer.
+    """Check the caller's settings, and add the simulation's defaults. `has_own_merging` says
+    whether the caller has replaced the merge rule or the outer optimizer.
     """
     for key in tables.keys() - KEYS:
         example = '{"protocol": {"H": 50}}'
         raise SettingsError(f"settings has no {key!r}: use {', '.join(KEYS)}, as in {example}")
     for name, kind in TABLES.items():
-        internal = {known.name for known in fields(kind)}  # an experiment may set these too
-        refuse_unknown(kind, dict.fromkeys(tables.get(name, {}).keys() - internal), name)
+        # Unlike a run file, an experiment may set every field, even an internal one.
+        unknown = tables.get(name, {}).keys() - {known.name for known in fields(kind)}
+        refuse_unknown(kind, dict.fromkeys(unknown), name)
+    # A real run has a name, and the digest of its model's layout. Any text will do here.
     run: dict[str, Any] = {"run": "simulated", "layout": "layout"}
     if task.loop == "endless":
-        run["budget_steps"] = task.steps
-    if is_own_step:
-        run["rate_factor"] = 1.0
+        run["budget_steps"] = task.steps  # the other loops tell the syncer their length
+    if has_own_merging:
+        run["rate_factor"] = 1.0  # don't scale the learning rate
     protocol = {"M": sum(not site.is_guest for site in sites), **tables.get("protocol", {})}
     return settings_from({**tables, "run": {**run, **tables.get("run", {})}, "protocol": protocol})
 
 
-def _world_of(
+def _make_world(
     tensors: RunTensors, sites: Mapping[str, SimulatedSite], run: SyncerSettings, seed: int
 ) -> World:
+    """Build the simulated sites and the syncer, with the real sizes of their transfers."""
     specs = [
         SiteSpec(
             name,
@@ -217,16 +227,21 @@ def _world_of(
         for name, site in sites.items()
     ]
     sizes = tuple(fragment.numel for fragment in tensors.layout.fragments)
-    # Every site has the first model already, so version 0 travels in the cheapest codec.
-    bodies = body_sizes(sizes, run.uplink, run.merge.downlink_codec, "int4")
-    terms = replace(run.run, fragment_sizes=sizes)
-    if any(spec.link.up_bytes_s or spec.link.down_bytes_s for spec in specs):
+    # Every site has the first model already, so its upload and download use the cheapest codec.
+    bodies = body_sizes(sizes, run.uplink, run.merge.downlink_codec, initial="int4")
+    run_settings = replace(run.run, fragment_sizes=sizes)
+    is_any_link_limited = any(spec.link.up_bytes_s or spec.link.down_bytes_s for spec in specs)
+    if is_any_link_limited:
+        # Given the bytes per round, the syncer adapts the length of the rounds to the links.
+        run_settings = replace(run_settings, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
+        # Given the sizes in other codecs, it may also switch to fewer bits, but only from int4.
+        uses_int4 = run.uplink == run.merge.downlink_codec == "int4"
         codings = coding_sizes(lambda codec: encoded_bytes(codec, sum(sizes)))
-        has_int4 = run.uplink == run.merge.downlink_codec == "int4"
-        terms = replace(terms, up_bytes=sum(bodies.up), down_bytes=sum(bodies.down))
-        terms = replace(terms, coding_sizes=codings if has_int4 else {})
-    conditions = Conditions(seed, MERGE_S, bodies, check=False, is_new_model=tensors.merging.is_new)
-    return World(run.protocol, terms, specs, conditions, tensors)
+        run_settings = replace(run_settings, coding_sizes=codings if uses_int4 else {})
+    conditions = Conditions(
+        seed, merge_s=MERGE_S, sizes=bodies, check=False, is_new_model=tensors.merging.is_new
+    )
+    return World(run.protocol, run_settings, specs, conditions, tensors)
 
 
 def _schedule_failures(
@@ -244,12 +259,13 @@ def _schedule_failures(
     for name, site in sites.items():
         node = world.learners[name]
         for failure in site.failures:
-            boast = partial(setattr, node, "boast")
+            set_token_factor = partial(setattr, node, "boast")
+            # For each kind of failure: how it begins, and how it ends.
             actions: dict[str, tuple[Callable[[], None], Callable[[], None]]] = {
                 "killed": (node.kill, node.revive),
                 "cut off": (node.cut_link, node.restore_link),
-                "hung": (partial(node.stall, min(failure.for_s, 1e9)), lambda: None),
-                "miscounting": (partial(boast, MISCOUNT), partial(boast, 1)),
+                "hung": (partial(node.stall, min(failure.for_s, FOREVER_S)), lambda: None),
+                "miscounting": (partial(set_token_factor, MISCOUNT), partial(set_token_factor, 1)),
             }
             schedule(failure, *actions[failure.kind])
     for failure in of_syncer:
@@ -265,40 +281,63 @@ def _run_to_end(
     """Run the simulation, scoring the model at even intervals. Returns the scores, and why the run
     has ended.
     """
-    world, curve = tensors.world, Curve()
+    world = tensors.world
+    curve = Curve()
+
+    def steps_done() -> float:
+        return tensors.num_samples / task.batch_size
 
     def score() -> float:
         return task.score_of(tensors.model())
 
-    curve.add(0.0, 0.0, score())
-    steps, merges, merged_s = 0.0, 0, last_event_s
+    curve.add(steps=0.0, seconds=0.0, score=score())
     try:
         with progress_bar(f"{len(world.learners)} sites") as show:
-            while (state := world.syncer.core.state).phase != ENDED:
-                if state.tally.merges != merges:
-                    merges, merged_s = state.tally.merges, max(last_event_s, world.clock.now_s)
-                    steps = tensors.num_samples / task.batch_size
-                    show(steps / task.steps)
-                    if len(curve.steps) <= min(num_scores - 1, num_scores * steps / task.steps):
-                        curve.add(steps, world.clock.now_s, score())
-                if not world.clock.run_one() or _is_stuck(world, merged_s):
-                    why = f"it can't go on: {world.syncer.core.status()['waiting'] or 'no merges'}"
-                    break
-            else:
-                why = state.why
-        last = score()
+
+            def after_merge() -> None:
+                steps = steps_done()
+                show(steps / task.steps)
+                # With 20 scores, score k is due after k / 20 of the steps. The last is added below.
+                next_score = len(curve.steps)
+                if next_score < num_scores and next_score <= num_scores * steps / task.steps:
+                    curve.add(steps, world.clock.now_s, score())
+
+            why = _run_world(world, last_event_s, after_merge)
+        final_score = score()
     except MergeError as error:
-        why, last = f"it has diverged: {error}", math.nan
-    curve.add(tensors.num_samples / task.batch_size, world.clock.now_s, last)
+        why = f"it has diverged: {error}"
+        final_score = math.nan
+    curve.add(steps_done(), world.clock.now_s, final_score)
     return curve, why
 
 
-def _is_stuck(world: World, merged_s: float) -> bool:
-    """Whether too much time has passed since `merged_s` for another merge to be expected."""
-    idle_s = world.clock.now_s - merged_s
-    if idle_s < STUCK_S:  # this is asked after every event
+def _run_world(world: World, last_event_s: float, after_merge: Callable[[], None]) -> str:
+    """Run the clock until the run ends or is stuck, and return the reason.
+
+    A run doesn't count as idle before `last_event_s`, when the last site joins or recovers.
+    """
+    num_merges = 0
+    idle_since_s = last_event_s
+    while True:
+        state = world.syncer.core.state  # a restart of the syncer replaces this object
+        if state.phase == ENDED:
+            return state.why
+        if state.tally.merges != num_merges:
+            num_merges = state.tally.merges
+            idle_since_s = max(last_event_s, world.clock.now_s)
+            after_merge()
+        has_run_an_action = world.clock.run_one()
+        if not has_run_an_action or _is_stuck(world, idle_since_s):
+            return f"it can't go on: {world.syncer.core.status()['waiting'] or 'no merges'}"
+
+
+def _is_stuck(world: World, idle_since_s: float) -> bool:
+    """Whether too much time has passed since `idle_since_s` for another merge to be expected."""
+    idle_s = world.clock.now_s - idle_since_s
+    if idle_s < STUCK_S:  # a shortcut, because this is called after every event
         return False
     step_s = max(node.spec.step_s for node in world.learners.values())
+    # With slow steps or links, a healthy round can be long too, so allow for two more rounds.
     round_steps = max(world.settings.H, world.syncer.core.state.needed_steps)
     return idle_s > STUCK_S + 2 * step_s * round_steps
 

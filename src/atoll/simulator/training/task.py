@@ -1,4 +1,8 @@
-"""What is trained, and how it trains on one machine. Nothing here knows about a run."""
+"""`Task` describes what `atoll.simulate` trains: a model, its optimizer, its data and its loss.
+
+`Loop` is an ordinary PyTorch training loop for a task. Each simulated site runs one, and so does
+`Task.alone`, the baseline on one machine. Nothing in this file knows about sites or merging.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +29,18 @@ class Curve:
     """A model's held-out scores, from before its training to its end."""
 
     steps: list[float] = field(default_factory=list)
-    """The rows that had been trained, in steps of one machine."""
+    """At each score: the samples trained on so far, divided by the task's batch size."""
     seconds: list[float] = field(default_factory=list)
-    """The simulated time."""
+    """At each score: the simulated time."""
     scores: list[float] = field(default_factory=list)
 
     @property
     def score(self) -> float:
-        """That of the final model."""
+        """The final model's score."""
         return self.scores[-1]
 
     def add(self, steps: float, seconds: float, score: float) -> None:
+        """Append a point to the curve."""
         self.steps.append(steps)
         self.seconds.append(seconds)
         self.scores.append(score)
@@ -43,36 +48,44 @@ class Curve:
 
 @dataclass(frozen=True)
 class Task:
-    """A training as it would run on one machine."""
+    """A training job, as it would run on one machine."""
 
     model: nn.Module | Callable[[], nn.Module]
-    """On any device. It is copied, and never changed. A function is called after the seed is set,
-    so that each seed begins with other weights."""
+    """The model, on any device, or a function that creates it. Only copies are trained. A function
+    is called after the seed is set, so that each seed begins with different weights."""
     optimizer: Callable[[Any], Optimizer | Sequence[Optimizer]]
-    """Makes the optimizers for a copy of the model."""
+    """Creates the optimizer, or several, for a copy of the model."""
     data: Any
-    """A tensor of rows, or a data set that has a length and can be indexed."""
+    """A tensor with one sample per row, or a dataset that has a length and can be indexed."""
     loss: Callable[[Any, Any], Tensor]
-    """Gets a model and a batch, as a `DataLoader` would make it. Move that to the device here."""
+    """Takes a model and a batch, collated as by a `DataLoader`. Move the batch to the device here.
+    """
     score: Callable[[Any], float | Tensor]
-    """Gets a model in evaluation mode, and scores it on held-out data."""
+    """Takes a model in evaluation mode, and scores it on held-out data."""
     steps: int
+    """The number of optimizer steps on one machine."""
     batch_size: int
-    """The rows in a step. A trainer's sites divide them, as far as `accumulation` allows."""
+    """The samples in one optimizer step, including gradient accumulation."""
     accumulation: int | None = None
-    """The config's gradient accumulation; by default, one for each row. With 1, every site takes
-    whole batches. No gradients are really accumulated, because that changes nothing."""
+    """The gradient accumulation steps, which limit how finely the sites of a `trainer` loop can
+    divide the batch. With 1, every site takes whole batches. The default is `batch_size`. Gradients
+    aren't really accumulated, because the result would be the same."""
     schedule: Callable[[float], float] | None = None
-    """The factor for the learning rate, by the progress from 0 to 1."""
+    """Maps the progress, from 0 to 1, to a factor for the learning rate."""
     clipping: float = 0.0
     """The limit on the norm of the gradients; 0 if there is none."""
     loop: LoopKind = "trainer"
-    """How the script would join a real run. The run ends a `trainer`, and an `endless` loop that
-    has `--steps`. The others are plain loops that run to their own end, on a slice of each batch or
-    with a mark."""
+    """The kind of training script to simulate, which determines how the sites divide the work:
+
+    - `trainer`: a supported trainer. The sites divide its gradient accumulation.
+    - `endless`: a loop that trains on whole batches until the run ends it, as with `--steps`.
+    - `sliced`: a plain loop that runs to its own end. Each site trains on a slice of every batch.
+    - `marked batch`, `marked length`: a plain loop whose command has the placeholder `{batch:N}`
+      or `{length:N}`, so that the sites divide its batch size or its number of steps.
+    """
     update: Callable[[Any, Sequence[Optimizer], Any], None] | None = None
-    """For a step that isn't one backward pass, as in a GAN. It gets the model, the optimizers and a
-    batch, and replaces `loss` and `clipping`."""
+    """For a step that isn't one backward pass, as in a GAN. It takes the model, the optimizers and
+    a batch, and replaces `loss` and `clipping`."""
 
     def __post_init__(self) -> None:
         if isinstance(self.data, Mapping | tuple) or not hasattr(self.data, "__getitem__"):
@@ -95,55 +108,65 @@ class Task:
             )
 
     def alone(self, seed: int = 0, num_scores: int = 20) -> Curve:
-        """Train on one machine, which computes the same as data-parallel training. A step counts
-        as a second.
+        """Train on one machine, and score the model at the start and `num_scores` more times.
+
+        The result is the same as with data-parallel training. Each step counts as one second.
         """
         loop = Loop(self, copy_of(self.first_model(seed)), torch.arange(len(self.data)))
-        curve = Curve([0], [0.0], [self.score_of(loop.model)])
+        curve = Curve(steps=[0], seconds=[0.0], scores=[self.score_of(loop.model)])
         with progress_bar("one machine") as show:
             for step in range(1, self.steps + 1):
-                loop.step(loop.next_samples(self.batch_size), (step - 0.5) / self.steps)
-                if step * num_scores >= len(curve.steps) * self.steps or step == self.steps:
+                loop.step(loop.next_samples(self.batch_size), progress=(step - 0.5) / self.steps)
+                # With 20 scores, score k is due after k / 20 of the steps.
+                is_score_due = step * num_scores >= len(curve.steps) * self.steps
+                if is_score_due or step == self.steps:
                     curve.add(step, step, self.score_of(loop.model))
                 show(step / self.steps)
         return curve
 
     def first_model(self, seed: int) -> nn.Module:
-        """Set torch's seed, and get the model with which a training begins. Train a copy of it."""
+        """Set torch's seed, and return the initial model. It may be the caller's: train a copy."""
         torch.manual_seed(seed)
         return self.model if isinstance(self.model, nn.Module) else self.model()
 
     def optimizers_of(self, model: nn.Module) -> list[Optimizer]:
+        """Create the optimizers for this model."""
         made = self.optimizer(model)
         return [made] if isinstance(made, Optimizer) else list(made)
 
     def score_of(self, model: nn.Module) -> float:
-        """Scoring changes neither the model nor the random numbers that its training gets."""
+        """Score a copy of the model, without changing torch's random state on the CPU."""
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             return float(self.score(copy_of(model).eval()))
 
     def batch_of(self, samples: Tensor) -> Any:
+        """Collate the samples with these indices into a batch."""
         if isinstance(self.data, Tensor | TensorDataset):
             return self.data[samples]
         return default_collate([self.data[index] for index in samples.tolist()])
 
 
 def copy_of(model: nn.Module) -> nn.Module:
-    """A copy that shares the frozen parameters."""
+    """Copy a model. To save memory, the copy shares the frozen parameters with the original."""
     frozen = {id(tensor): tensor for tensor in model.parameters() if not tensor.requires_grad}
-    return copy.deepcopy(model, frozen)
+    return copy.deepcopy(model, memo=frozen)
 
 
 class Loop:
-    """A training loop. It reads its samples in random order, epoch after epoch."""
+    """A training loop over the dataset indices in `samples`, shuffled anew for each epoch."""
 
     def __init__(self, task: Task, model: nn.Module, samples: Tensor) -> None:
-        self._task, self._samples, self._unread = task, samples, samples[:0]
-        self.model, self.optimizers = model, task.optimizers_of(model)
+        self._task = task
+        self._samples = samples
+        self._unread = samples[:0]
+        """The rest of the current epoch."""
+        self.model = model
+        self.optimizers = task.optimizers_of(model)
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
-        self._peaks = [(group, group["lr"]) for group in groups]
+        self._base_learning_rates = [(group, group["lr"]) for group in groups]
 
     def next_samples(self, num_samples: int) -> Tensor:
+        """The indices for the next batch. An epoch's last incomplete batch is dropped."""
         if len(self._unread) < num_samples:
             self._unread = self._samples[torch.randperm(len(self._samples))]
         samples, self._unread = self._unread[:num_samples], self._unread[num_samples:]
@@ -151,10 +174,11 @@ class Loop:
 
     def step(self, samples: Tensor, progress: float) -> dict[str, float]:
         """Train on these samples, at this point of the schedule. Returns the step's metrics."""
-        task, batch = self._task, self._task.batch_of(samples)
+        task = self._task
+        batch = task.batch_of(samples)
         if task.schedule is not None:
-            for group, peak in self._peaks:
-                group["lr"] = peak * task.schedule(progress)
+            for group, base in self._base_learning_rates:
+                group["lr"] = base * task.schedule(progress)
         if task.update is not None:
             task.update(self.model, self.optimizers, batch)
             return {}
@@ -170,7 +194,7 @@ class Loop:
 
 @contextmanager
 def progress_bar(label: str) -> Iterator[Callable[[float], None]]:
-    """Yields a function that shows a share from 0 to 1, if there is a terminal."""
+    """Show a progress bar in a terminal. Yields a function that sets the progress, from 0 to 1."""
     console = Console(stderr=True)
     with Progress(console=console, transient=True, disable=not console.is_interactive) as bar:
         line = bar.add_task(label, total=1.0)

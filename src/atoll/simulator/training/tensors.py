@@ -1,5 +1,16 @@
-"""The tensors of a simulated run: each site's model, and the syncer's. The cores decide what
-happens to them, and this does what their drivers would.
+"""The real training behind `atoll.simulate`: each site's model, and the syncer's shared model.
+
+The simulated learners and the syncer decide what happens when, and call `RunTensors` to do it. The
+model is merged one *fragment* at a time, and each merge takes these calls:
+
+    cut       a site computes its *pseudo-gradient*: its values minus the last version it installed
+    upload    the pseudo-gradient goes to the syncer
+    merge     the syncer combines the sites' pseudo-gradients into the fragment's next version
+    fetch     a site downloads that version
+    install   the site writes it into its model, which has trained on in the meantime
+
+A fragment's values are one flat tensor: first the parameters, and from `first_buffer` on the
+buffers. `learner` is always a site's name, and `fragment` a fragment's number.
 
 The sites' models stay on their device. Everything else is on the CPU, as in a real run.
 """
@@ -7,7 +18,7 @@ The sites' models stay on their device. Everything else is on the CPU, as in a r
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -32,10 +43,8 @@ from atoll.simulator.training.merger import (
     EncodedPseudoGradient,
     FragmentMerger,
     FragmentState,
-    MergeFunction,
-    OuterFunction,
-    OwnMerger,
 )
+from atoll.simulator.training.own_merger import MergeFunction, OuterFunction, OwnMerger
 from atoll.simulator.training.site import SimulatedSite, Upload
 from atoll.simulator.training.task import Loop, Task, copy_of
 from atoll.simulator.world import World
@@ -45,126 +54,195 @@ from atoll.tensors.describe import describe, num_values, tensors_of
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge import MergeError
-from atoll.tensors.settings import codec_of
+from atoll.tensors.settings import Start, codec_of
 from atoll.tensors.start import start_of, varied_among
 from atoll.tensors.trust import WorkHistory
 
 
 @dataclass(slots=True)
 class SiteProcess:
-    """A site's loop, and the copies that its driver keeps. A kill loses all of it."""
+    """Everything in the memory of a site's training process. A kill loses all of it."""
 
     loop: Loop
     tensors: dict[str, Tensor]
+    """The model's parameters and buffers, by name."""
     progress: float = 0.0
+    """The site's estimate of the run's progress, from 0 to 1."""
     budget: int = 0
+    """The run's length when `progress` was computed."""
     metrics: dict[str, float] = field(default_factory=dict)
     bases: dict[int, Tensor] = field(default_factory=dict)
-    """The version of each fragment that it has installed last."""
+    """For each fragment, the shared model's values in the version that was installed last."""
     fetched: dict[tuple[int, int], Tensor] = field(default_factory=dict)
+    """Downloads that aren't installed yet, by fragment and version."""
     pseudo_gradients: dict[int, Tensor] = field(default_factory=dict)
+    """The pseudo-gradients that the site still needs, by their serial number."""
 
 
 class RunTensors(Payload):
-    """Set `world` before that runs. A value that isn't finite raises MergeError."""
+    """Trains and merges a task's model. Raises MergeError if a value becomes infinite or NaN.
+
+    `first` is the model with which the run begins. `merge` and `outer` replace Atoll's merge rule
+    and outer optimizer, as in `simulate`.
+    """
 
     world: World
+    """The caller has to set this before the world runs: the world is built with this payload."""
 
     def __init__(
-        self, task: Task, first: nn.Module, sites: Mapping[str, SimulatedSite], run: SyncerSettings
+        self,
+        task: Task,
+        first: nn.Module,
+        sites: Mapping[str, SimulatedSite],
+        settings: SyncerSettings,
+        merge: MergeFunction | None = None,
+        outer: OuterFunction | None = None,
     ) -> None:
         super().__init__()
-        self._task, self._first, self._sites, self._run = task, first, sites, run
-        self.layout = Layout.from_module(first, run.protocol.P)
-        varied = varied_among(tensors_of(first))
-        num_frozen = num_values(describe(first).frozen)
-        self._start = start_of(self.layout, varied, run.run.start, num_frozen)[0]
-        if run.run.start == "auto" and was_loaded_by_name(first):
-            self._start = "trained"
-        training = kind_of_training(self._start, task.optimizers_of(first), None)
-        self.merging = run.merging(self.layout, varied, training)
-        self.script = SCRIPTS[task.loop](task, run)
-        self.steps, self.num_samples = dict.fromkeys(sites, 0), 0
-        """Each site's steps, and the rows of all."""
+        self._task = task
+        self._first = first
+        self._sites = sites
+        self._settings = settings
+        self.layout = Layout.from_module(first, settings.protocol.P)
+        # As in a real run, the defaults depend on whether the model is new or already trained.
+        trained_tensors = varied_among(tensors_of(first))
+        self._model_kind = self._classify_model(trained_tensors)
+        training = kind_of_training(self._model_kind, task.optimizers_of(first), plan=None)
+        self.merging = settings.merging(self.layout, trained_tensors, training)
+        """The merge rule and the outer optimizer that Atoll has chosen."""
+        self.script = SCRIPTS[task.loop](task, settings)
+        """Determines which samples each site trains on."""
+        self.steps = dict.fromkeys(sites, 0)
+        """The steps that each site has taken, in all of its processes."""
+        self.num_samples = 0
+        """The samples that all sites together have trained on."""
         self.states: dict[int, FragmentState] = {}
+        """The shared model, by fragment."""
         self._processes: dict[str, SiteProcess] = {}
-        self._sent: dict[str, Tensor] = {}
+        self._uploads: dict[str, Tensor] = {}
+        """The pseudo-gradients that wait to be merged, by their ID."""
         self._previous_values: dict[int, Tensor] = {}
-        self.merge_with(None, None)
+        """Each fragment's values before its last merge."""
+        self._mergers = self._make_mergers(merge, outer)
 
-    def merge_with(self, merge: MergeFunction | None, outer: OuterFunction | None) -> None:
-        """None stands for Atoll's own."""
-        history, settings = WorkHistory(), self.merging.settings
-        self._mergers: list[FragmentMerger] = []
-        for number, fragment in enumerate(self.layout.fragments):
-            merger = FragmentMerger(fragment, settings, history, number)
-            if merge or outer:
-                merger = OwnMerger(fragment, settings, history, number)
-                merger.use(self.layout, merge, outer)
-            self._mergers.append(merger)
+    def _classify_model(self, trained_tensors: Collection[str]) -> Start:
+        """Whether the first model is new, trained, or an adapter on frozen weights."""
+        setting = self._settings.run.start
+        num_frozen = num_values(describe(self._first).frozen)
+        kind, _ = start_of(self.layout, trained_tensors, setting, num_frozen)
+        is_pretrained = setting == "auto" and was_loaded_by_name(self._first)
+        return "trained" if is_pretrained else kind
+
+    def _make_mergers(
+        self, merge: MergeFunction | None, outer: OuterFunction | None
+    ) -> list[FragmentMerger]:
+        """Create a merger for each fragment."""
+        history = WorkHistory()
+        settings = self.merging.settings
+        fragments = self.layout.fragments
+        if merge or outer:
+            numbers = range(len(fragments))
+            return [
+                OwnMerger(self.layout, number, settings, history, merge, outer)
+                for number in numbers
+            ]
+        return [
+            FragmentMerger(each, settings, history, number) for number, each in enumerate(fragments)
+        ]
 
     def model(self) -> nn.Module:
-        """The run's model as it is now."""
+        """A copy of the shared model, as it is now."""
         model = copy_of(self._first)
         tensors = tensors_of(model)
         for fragment, state in self.states.items():
             scatter_(self.layout, fragment, state.published.values, tensors)
         return model
 
-    def step_s(self, name: str, num_samples: int) -> float:
-        """How long a site needs for these rows."""
-        return self._sites[name].step_s * num_samples / self._task.batch_size
+    def step_s(self, learner: str, num_samples: int) -> float:
+        """How long a site needs for a step on this many samples."""
+        return self._sites[learner].step_s * num_samples / self._task.batch_size
 
-    def _samples_of(self, name: str) -> Tensor:
-        own = self._sites[name].rows
+    def _samples_of(self, learner: str) -> Tensor:
+        """The indices of a site's samples: those that the caller gave it, or a random shard."""
+        own = self._sites[learner].rows
         if own is not None:
             return torch.as_tensor(own)
         order = torch.randperm(len(self._task.data), generator=torch.Generator().manual_seed(0))
-        return order[list(self._sites).index(name) :: len(self._sites)]
+        return order[list(self._sites).index(learner) :: len(self._sites)]
 
-    def _gather(self, name: str, fragment: int) -> Tensor:
-        return gather(self.layout, fragment, self._processes[name].tensors).cpu()
+    def _values_at(self, learner: str, fragment: int) -> Tensor:
+        """A fragment's flat values in a site's model."""
+        return gather(self.layout, fragment, self._processes[learner].tensors).cpu()
 
-    # ------------------------------------------------------------ a site's side
+    # ------------------------------------------------------------ a site's training
 
     def start(self, learner: str) -> None:
-        model, node = copy_of(self._first), self.world.learners[learner]
+        """Give a site's new process a copy of the first model, and fresh optimizers.
+
+        As in a real run, a hook on each optimizer scales its learning rate as the syncer says.
+        """
+        node = self.world.learners[learner]
+        model = copy_of(self._first)
         loop = Loop(self._task, model, self._samples_of(learner))
         self._processes[learner] = SiteProcess(loop, tensors_of(model))
         self.script.start(learner, self._sites[learner], lambda: node.core.state.run)
-        ceiling = rate_ceiling(self.layout) if self._run.run.rate_factor == "auto" else math.inf
+        is_scaled_automatically = self._settings.run.rate_factor == "auto"
+        max_learning_rate = rate_ceiling(self.layout) if is_scaled_automatically else math.inf
+        has_run_begun = any(state.version > 0 for state in self.states.values())
         for optimizer in loop.optimizers:
-            steps = ScaledSteps(optimizer, lambda: node.core.state.run.scaling, ceiling)
-            steps.hook()
-            if any(state.published.version for state in self.states.values()):
-                steps.warm_up()  # as in `join`: a fresh optimizer joins a run that has begun
+            scaling = ScaledSteps(optimizer, lambda: node.core.state.run.scaling, max_learning_rate)
+            scaling.hook()
+            if has_run_begun:
+                scaling.warm_up()  # the optimizer has no statistics yet, but the model is trained
 
     def plan(self, learner: str) -> Plan | None:
+        """The job that the site describes when it joins, with its optimizer and learning rate."""
         plan = self.script.plan(learner, self._sites[learner])
-        return plan and with_optimizers(plan, self._processes[learner].loop.optimizers, math.inf)
+        if plan is None:
+            return None
+        return with_optimizers(plan, self._processes[learner].loop.optimizers, ceiling=math.inf)
 
     def training(self, learner: str) -> str:
-        return kind_of_training(self._start, self._processes[learner].loop.optimizers, None)
+        optimizers = self._processes[learner].loop.optimizers
+        return kind_of_training(self._model_kind, optimizers, plan=None)
 
     def step(self, learner: str) -> int:
-        process, node = self._processes[learner], self.world.learners[learner]
-        known, own_steps = node.core.state.run, self.script.own_steps
-        if own_steps and node.step >= own_steps:  # the loop has ended, and the site is leaving
-            return 1
-        own = max(0, node.step - known.done_step) * known.step_share  # as in `Learner.progress`
-        before = process.progress if known.budget == process.budget else 0.0
-        process.progress, process.budget = max(before, (known.done + own) / (1 + own)), known.budget
+        """Take an optimizer step. Returns its number of samples, which the run counts as tokens."""
+        process = self._processes[learner]
+        node = self.world.learners[learner]
+        last_step = self.script.own_steps  # 0 unless the loop ends by itself
+        if last_step and node.step >= last_step:
+            return 1  # the node keeps stepping while the site leaves, but nothing is trained
+        self._update_progress(learner)
         samples = self.script.next_samples(learner, process.loop, self._sites[learner])
-        progress = (node.step + 0.5) / own_steps if own_steps else process.progress
-        process.metrics = process.loop.step(samples, progress)
-        node.spec = replace(node.spec, step_s=self.step_s(learner, len(samples)))
-        if own_steps:
+        if last_step:  # the learning rate schedule follows the loop's own steps
+            process.metrics = process.loop.step(samples, progress=(node.step + 0.5) / last_step)
             process.metrics[LEARNING_RATE_METRIC] = rate_of(process.loop.optimizers[0])
-        if node.step + 1 == own_steps:
-            self.world.clock.after(0.0, node.finish)
+            if node.step + 1 == last_step:
+                self.world.clock.after(0.0, node.finish)
+        else:
+            process.metrics = process.loop.step(samples, process.progress)
+        # The batch size can change during a run, and the step time changes with it.
+        node.spec = replace(node.spec, step_s=self.step_s(learner, len(samples)))
         self.steps[learner] += 1
         self.num_samples += len(samples)
         return len(samples)
+
+    def _update_progress(self, learner: str) -> None:
+        """Estimate the run's progress at a site, like `Learner.progress`.
+
+        The site's steps since the syncer's last report are added to both the work done and the
+        run's length: after 600 of 1,000 steps and 50 more of its own, the progress is 650 / 1,050.
+        """
+        process = self._processes[learner]
+        node = self.world.learners[learner]
+        reported = node.core.state.run
+        own_share = max(0, node.step - reported.done_step) * reported.step_share
+        estimate = (reported.done + own_share) / (1 + own_share)
+        # Progress only goes back if the run's length has changed.
+        minimum = process.progress if reported.budget == process.budget else 0.0
+        process.progress = max(minimum, estimate)
+        process.budget = reported.budget
 
     def metrics(self, learner: str) -> dict[str, float]:
         return self._processes[learner].metrics
@@ -172,76 +250,103 @@ class RunTensors(Payload):
     def received(self, learner: str) -> Received:
         return self.script.received(learner)
 
+    # ------------------------------------------------------------ a site's share of a merge
+
     def cut(self, learner: str, fragment: int, number: int) -> None:
-        process, known = self._processes[learner], self.world.learners[learner].core.state
-        codec = codec_of(known.holdings[fragment].cut_coding, self._run.uplink)
-        work = self._gather(learner, fragment) - process.bases[fragment]
-        first = self.layout.fragments[fragment].first_buffer
+        """Compute pseudo-gradient `number`, with the rounding that its compression causes."""
+        process = self._processes[learner]
+        coding = self.world.learners[learner].core.state.holdings[fragment].cut_coding
+        codec = codec_of(coding, self._settings.uplink)
+        change = self._values_at(learner, fragment) - process.bases[fragment]
+        num_params = self.layout.fragments[fragment].first_buffer  # buffers aren't compressed
         try:
-            work[:first] = decode(codec, encode(codec, work[:first]), first)
+            change[:num_params] = decode(codec, encode(codec, change[:num_params]), num_params)
         except ValueError as error:
             raise MergeError(f"the model at {learner} has infinite or NaN values") from error
-        process.pseudo_gradients[number] = work
+        process.pseudo_gradients[number] = change
 
     def upload(self, pseudo_gradient: PseudoGradient) -> bytes:
-        id, number = pseudo_gradient.id, pseudo_gradient.fragment
-        process, sends = self._processes[id.learner], self._sites[id.learner].sends
-        work, fragment = process.pseudo_gradients[id.number].clone(), self.layout.fragments[number]
-        if sends is not None:
-            now = self.states[number].published
-            change = now.values - self._previous_values.get(number, now.values)
-            work = -sends(
-                Upload(-work, now.values, change, now.version, process.progress, fragment.pieces)
-            )
-        first = fragment.first_buffer
-        work[first:] += process.bases[number][first:]  # buffers are sent as values
-        self._sent[str(id)] = work
+        """Keep the pseudo-gradient for `merge`. No bytes have to travel, so this returns none."""
+        learner = pseudo_gradient.id.learner
+        fragment = pseudo_gradient.fragment
+        process = self._processes[learner]
+        sent = process.pseudo_gradients[pseudo_gradient.id.number].clone()
+        sent = self._falsify_if_dishonest(learner, fragment, sent)
+        num_params = self.layout.fragments[fragment].first_buffer
+        # Buffers are sent as their values, not as a difference.
+        sent[num_params:] += process.bases[fragment][num_params:]
+        self._uploads[str(pseudo_gradient.id)] = sent
         return b""
+
+    def _falsify_if_dishonest(self, learner: str, fragment: int, honest: Tensor) -> Tensor:
+        """If the site has a `sends` function, let that replace its pseudo-gradient."""
+        sends = self._sites[learner].sends
+        if sends is None:
+            return honest
+        shared = self.states[fragment].published
+        upload = Upload(
+            pseudo_gradient=-honest,  # the caller's function uses the sign of a gradient
+            model=shared.values,
+            last_change=shared.values - self._previous_values.get(fragment, shared.values),
+            version=shared.version,
+            progress=self._processes[learner].progress,
+            pieces=self.layout.fragments[fragment].pieces,
+        )
+        return -sends(upload)
 
     def fetch(self, learner: str, fragment: int, version: int) -> None:
         self._processes[learner].fetched[fragment, version] = self.states[fragment].published.values
 
     def install(self, learner: str, order: InstallOrder) -> None:
-        process, fragment = self._processes[learner], order.fragment
+        """Write a downloaded version into a site's model.
+
+        With the rule "set", it replaces the site's values. With "keep", the site's unmerged work is
+        added to the parameters: its change since the last install, less what the version contains.
+        """
+        process = self._processes[learner]
+        fragment = order.fragment
         published = process.fetched.pop((fragment, order.version))
-        values, first = published.clone(), self.layout.fragments[fragment].first_buffer
+        values = published.clone()
         if order.rule == "keep":
-            own = self._gather(learner, fragment) - process.bases[fragment]
-            if order.scale:
-                own -= order.scale * process.pseudo_gradients[order.merged_number]
-            values[:first] += own[:first]
+            unmerged = self._values_at(learner, fragment) - process.bases[fragment]
+            if order.scale:  # 0 if the version contains no pseudo-gradient of this site
+                unmerged -= order.scale * process.pseudo_gradients[order.merged_number]
+            num_params = self.layout.fragments[fragment].first_buffer
+            values[:num_params] += unmerged[:num_params]
         scatter_(self.layout, fragment, values, process.tensors)
         process.bases[fragment] = published
 
     def forget(self, learner: str, fragment: int, number: int) -> None:
         self._processes[learner].pseudo_gradients.pop(number, None)
 
-    # ------------------------------------------------------------ the syncer's side
+    # ------------------------------------------------------------ the syncer
 
     def initial(self, learner: str, fragment: int) -> str:
-        self.states[fragment] = self._mergers[fragment].initial(self._gather(learner, fragment))
+        self.states[fragment] = self._mergers[fragment].initial(self._values_at(learner, fragment))
         return super().initial(learner, fragment)
 
     def merge(self, order: Merge, bodies: dict[str, bytes]) -> str:
-        sync_interval = self._run.protocol.interval_steps(order.version - 1)
-        state = self.states[order.fragment]
-        parts = [
+        """Merge the uploads that `order.terms` lists with their weights. `bodies` isn't needed."""
+        steps_per_round = self._settings.protocol.interval_steps(order.version - 1)
+        has_data_shares = bool(order.leads)  # only set if the sites have different datasets
+        pseudo_gradients = [
             EncodedPseudoGradient(
-                str(part.pseudo_gradient.id),
-                "fp32",
-                encode("fp32", self._sent.pop(str(part.pseudo_gradient.id))),
-                part.weight,
-                part.scale,
-                part.pseudo_gradient.steps / sync_interval,
-                is_guest=part.is_guest,
-                has_share=bool(order.leads),
+                name=str(term.pseudo_gradient.id),
+                codec="fp32",  # `cut` has already applied the compression's rounding
+                payload=encode("fp32", self._uploads.pop(str(term.pseudo_gradient.id))),
+                weight=term.weight,
+                scale=term.scale,
+                rounds=term.pseudo_gradient.steps / steps_per_round,
+                is_guest=term.is_guest,
+                has_share=has_data_shares,
             )
-            for part in order.terms
+            for term in order.terms
         ]
-        self._mergers[order.fragment].follow(order)
-        merged = self._mergers[order.fragment].merge(state, parts)
+        state = self.states[order.fragment]
+        merged = self._mergers[order.fragment].merge(state, pseudo_gradients, order.coding)
         self._previous_values[order.fragment] = state.published.values
         self.states[order.fragment] = merged.state
+        # A pseudo-gradient's ID begins with its site's name and a dot.
         self.outliers = tuple(name.partition(".")[0] for name in merged.outliers)
         self.cosines = merged.cosines
         return super().merge(order, bodies)

@@ -24,10 +24,10 @@ class Recording:
         world.handle = self.handle
         self.writer(world.syncer.name, world.syncer.core)
 
-    def handle(self, party: str, core: Core, event: object) -> list[fx.Effect]:
-        writer = self.writer(party, core)
+    def handle(self, node_name: str, core: Core, event: object) -> list[fx.Effect]:
+        writer = self.writer(node_name, core)
         now_s = self.world.clock.now_s
-        effects = self._handle(party, core, event)
+        effects = self._handle(node_name, core, event)
         writer.record(now_s, event, effects)
         assert not writer.stopped
         return effects
