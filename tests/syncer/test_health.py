@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from atoll.common.observe.health import LOSSES, Health
+from atoll.common.observe.health import Health
 from atoll.common.observe.merged_share import MergedShares
+from atoll.common.observe.rising_loss import LOSSES
 from atoll.core import problems
 from atoll.core.settings import ProtocolSettings
 

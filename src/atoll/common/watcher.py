@@ -17,7 +17,7 @@ import math
 import time
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from urllib.parse import quote
 
 import msgspec
@@ -79,6 +79,15 @@ class UnreachableError(ValueError):
     """A command needs the syncer, but the syncer isn't responding."""
 
 
+class SyncerAnswer(NamedTuple):
+    """The result of one request."""
+
+    document: Any
+    """The answer's JSON. Empty if there was no answer, or it had no body."""
+    why_failed: str = ""
+    """Why the syncer didn't answer; empty if it did."""
+
+
 @dataclass(frozen=True, slots=True)
 class Poll:
     """The result of one poll. If the syncer didn't answer, `status` is the last known one, and
@@ -106,11 +115,10 @@ class Watcher:
     blobs: Blobs | None = None
     """The store with the run's log, if this machine can read it."""
     _last: Status = field(default_factory=Status)
-    _silent_since_s: float = -1.0
-    """The monotonic time of the first unanswered poll in a row. Negative while the syncer answers.
-    """
+    _silent_since_s: float | None = None
+    """The monotonic time of the first unanswered poll in a row. None while the syncer answers."""
     _written_at: float = 0.0
-    """When the syncer last wrote its status, by its own clock."""
+    """When the syncer last wrote its status, by its own clock; 0 until we have read one."""
     _changed_s: float = -math.inf
     """When we last saw `_written_at` change. This also works if the two wall clocks disagree."""
 
@@ -118,11 +126,8 @@ class Watcher:
         if self.blobs is None and self.invite.store:
             self.blobs = store_at(self.invite.store)
 
-    def ask(self, path: str) -> tuple[Any, str]:
-        """Get a JSON document from the syncer. Raises StoreError or RefusedHereError.
-
-        Returns the document and "", or an empty document and the reason why there was no answer.
-        """
+    def ask(self, path: str) -> SyncerAnswer:
+        """Get a JSON document from the syncer. Raises StoreError or RefusedHereError."""
         if self.invite.store and path == STATUS:
             return self._status_in_store()
         try:
@@ -130,28 +135,34 @@ class Watcher:
         except RefusedHereError as error:
             if not self._final_status():
                 raise
-            return {}, str(error)  # another run's syncer may have taken over the address
+            # Our run is over, and another run's syncer may have taken over the address.
+            return SyncerAnswer({}, str(error))
 
-    def _status_in_store(self) -> tuple[Status, str]:
+    def _status_in_store(self) -> SyncerAnswer:
         """Read the status that the syncer saves in the store every few seconds.
 
-        Returns the status and "" if the syncer is running, otherwise an empty status and a reason.
+        The status stays there if the syncer dies, so it only counts as an answer if there is a sign
+        that the syncer is still running.
         """
         assert self.blobs is not None, "a run in a store can be read"
         check_run(self.blobs, self.invite.run_id)
-        past, now_s = load_history(self.blobs), time.monotonic()
-        if self._written_at and past.at != self._written_at:
+        saved = load_history(self.blobs)
+        now_s = time.monotonic()
+        if self._written_at and saved.at != self._written_at:
             self._changed_s = now_s
-        self._written_at = past.at
-        if past.status and min(abs(time.time() - past.at), now_s - self._changed_s) < FRESH_S:
-            return past.status, ""
+        self._written_at = saved.at
+        has_recent_date = abs(time.time() - saved.at) < FRESH_S
+        has_changed_recently = now_s - self._changed_s < FRESH_S
+        if saved.status and (has_recent_date or has_changed_recently):
+            return SyncerAnswer(saved.status)
         # The status looks old, but the syncer's clock may differ from ours, or the store's listings
-        # may lag. A log that is still growing shows that the syncer is running.
-        is_first = self._silent_since_s < 0 and not is_at_rest(past.status)
-        if is_being_written(self.blobs, ENTRY_S if is_first else 0.0) and past.status:
+        # may lag. A log that is still growing shows that the syncer is running. Wait for an entry
+        # only if silence would be news, so that polls of a stopped run return at once.
+        expects_syncer = self._silent_since_s is None and not is_at_rest(saved.status)
+        if is_being_written(self.blobs, ENTRY_S if expects_syncer else 0.0) and saved.status:
             self._changed_s = now_s
-            return past.status, ""
-        return {}, "its syncer hasn't written anything for a while"
+            return SyncerAnswer(saved.status)
+        return SyncerAnswer({}, "its syncer hasn't written anything for a while")
 
     def _final_status(self) -> Status:
         """The saved status of a run that has ended or is suspended. Empty for any other run, or if
@@ -166,15 +177,17 @@ class Watcher:
         try:
             status, why = self.ask(STATUS)
             if status:
-                self._last, self._silent_since_s = status, -1.0
+                self._last = status
+                self._silent_since_s = None
                 return Poll(status)
             self._last = self._final_status() or self._last
-        except OtherRun:
+        except OtherRun:  # a StoreError too, but waiting won't help
             raise
         except StoreError as error:
-            why, is_store_at_fault = str(error), True
+            why = str(error)
+            is_store_at_fault = True
         now_s = time.monotonic()
-        if self._silent_since_s < 0:
+        if self._silent_since_s is None:
             self._silent_since_s = now_s
         return Poll(self._last, why, now_s - self._silent_since_s, is_store_at_fault)
 
@@ -235,7 +248,7 @@ def tell_done(invite: Invite, site: str, steps: int) -> bool:
     """
     try:
         path = f"{ROOT}/{invite.run}/{DONE}?site={site}&steps={steps}"
-        return not _ask(invite, "POST", path, STOP_S)[1]
+        return not _ask(invite, "POST", path, STOP_S).why_failed
     except ValueError:  # refused, e.g. for a guest: the run doesn't wait for guests to finish
         return True
 
@@ -290,7 +303,7 @@ def _order(invite: Invite, path: str, action: str, body: bytes = b"") -> None:
 def fetch_status(invite: Invite) -> Status:
     """The syncer's status; empty if it doesn't answer."""
     try:
-        return cast(Status, _ask(invite, "GET", STATUS)[0])
+        return cast(Status, _ask(invite, "GET", STATUS).document)
     except RefusedHereError:
         return {}
 
@@ -307,13 +320,13 @@ def has_syncer(invite: Invite) -> bool:
 
 def _ask(
     invite: Invite, method: str, path: str, limit_s: float = STATUS_S, sent: bytes = b""
-) -> tuple[Any, str]:
+) -> SyncerAnswer:
     """Send a request to each of the invite's addresses in turn, until a syncer answers.
 
-    Returns the answer's JSON document and "", or an empty document and the reasons for the
-    failures.
+    Raises a ValueError if a syncer refuses it for good (see `_raise_if_final`).
     """
-    endpoint, request = endpoint_of(invite), Request(method, path, sent)
+    endpoint = endpoint_of(invite)
+    request = Request(method, path, sent)
     whys = []
     for address in invite.addresses or [None]:  # a run in a store has none
         if address is not None:
@@ -324,22 +337,28 @@ def _ask(
             # A status has the key "phase", a history has "figures", and commands return no body.
             if body and not {"phase", "figures"} & {*document}:
                 raise ValueError("its response isn't from a syncer")
-            return document, ""
+            return SyncerAnswer(document)
         except RefusedError as error:
-            if error.status == 401:
-                raise UnknownInviteError(
-                    f"the syncer at {endpoint} doesn't accept this invite to run "
-                    f"{invite.run!r}: copy the invite again"
-                ) from error
-            if error.code == OLD_TICKET:
-                raise UnreachableError(error.sentence) from error
-            if error.code and not error.retryable:
-                raise RefusedHereError(error.sentence) from error
+            _raise_if_final(error, endpoint)
+            # Every refusal from a syncer has a code.
             no_syncer = f"it returned HTTP {error.status}, so it isn't a syncer"
             whys.append(f"{endpoint}: {error.sentence if error.code else no_syncer}")
         except (LinkError, ValueError) as error:
             whys.append(str(error) if isinstance(error, LinkError) else f"{endpoint}: {error}")
-    return {}, "; ".join(whys)
+    return SyncerAnswer({}, "; ".join(whys))
+
+
+def _raise_if_final(error: RefusedError, endpoint: Endpoint) -> None:
+    """Raise an error for the user if this refusal makes it pointless to try other addresses."""
+    if error.status == 401:
+        raise UnknownInviteError(
+            f"the syncer at {endpoint} doesn't accept this invite to run "
+            f"{endpoint.run!r}: copy the invite again"
+        ) from error
+    if error.code == OLD_TICKET:  # the syncer has restarted during a command through a store
+        raise UnreachableError(error.sentence) from error
+    if error.code and not error.retryable:
+        raise RefusedHereError(error.sentence) from error
 
 
 def _answer(endpoint: Endpoint, request: Request, limit_s: float) -> bytes:

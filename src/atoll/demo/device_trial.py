@@ -50,7 +50,11 @@ from atoll.tensors.published import TileUpdate, Update
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.tile_files import TileFile
 
-WIDTH, RUN_STEPS, STEP_S = 40, 400, 0.03
+WIDTH = 40
+"""The width of the tiny model's layers."""
+RUN_STEPS = 400
+STEP_S = 0.03
+"""A pause in each step, so that the run lasts long enough for merges and a restart."""
 RESTART_AT = 0.3
 """The share of the run after which the device's site restarts."""
 SAMPLE_SHAPE = (6144, 4096)
@@ -118,6 +122,7 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
     digest is empty except on rank 0.
     """
     if dist.is_initialized() and dist.get_rank() > 0:
+        # Only rank 0 talks to the syncer, so the other ranks never read their invite.
         return train(device, "the first process has the invite"), ""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="atoll-"))) / "trial"
@@ -136,7 +141,9 @@ def train_beside_cpu(device: torch.device) -> tuple[Trained, str]:
                 raise TrialError(f"the site on the CPU has failed: {log.read()[-600:]}")
             return line.strip()
 
-        return train(device, invite, read_line), read_line()
+        # The CPU site prints one line once it has joined, and its digest at the end.
+        trained = train(device, invite, on_joined=read_line)
+        return trained, read_line()
 
 
 def _start(stack: ExitStack, log: IO[str], *arguments: object) -> subprocess.Popen[str]:
@@ -216,9 +223,9 @@ def train(
             learner.close(why="it restarts", is_done=False)
         trainer = _TrialTrainer(device)
         with _join(trainer, invite, "device", options) as learner:
-            is_on = trainer.step(learner)
+            should_continue = trainer.step(learner)
             _check_evaluation(trainer, learner, first_loss)
-            if is_on:
+            if should_continue:
                 _train_to_the_end(trainer, learner)
     return Trained(first_loss, trainer.score(), trainer.digest())
 
@@ -271,31 +278,41 @@ def time_stages(device: torch.device, params: int) -> Timed:
 
         mesh = init_device_mesh(device.type, (ranks.size,))
         tensor = DTensor.from_local(local, mesh, [Shard(0)])
-    layout, channel = Layout.from_tensors({"weight": tensor}, 1), Channel()
+    layout = Layout.from_tensors({"weight": tensor}, 1)  # a model with a single fragment
+    channel = Channel()  # carries wake-ups and errors from the background threads
+    # `operations` executes cuts and installs, as it would between a learner's training steps.
     operations = operations_for(ranks, layout, Weights({"weight": tensor}), channel)
+    # Choose the kernels, and wait until they are ready, so that this isn't part of the timing.
     FASTEST.expect(params)
     FASTEST.settle()
+    # Only rank 0 handles the fragment's files (one for each *tile*, or piece).
     tiles = layout.tiles[0] if ranks.is_first else ()
 
     def timed(operation: Operation) -> float:
-        ranks.exchange(None)
+        """Run an operation. Returns the slowest rank's time, in seconds per parameter."""
+        ranks.exchange(None)  # a barrier, so that all ranks begin together
         began_s = time.monotonic()
         _carry_out(operations, operation if ranks.is_first else None, channel)
         return max(ranks.exchange(time.monotonic() - began_s)) / layout.numel  # type: ignore[no-any-return]
 
     operations.start()
     try:
+        # Install zeros as version 0, because a cut is the difference from the installed version.
         zeros = [TileUpdate(TileFile.of("bf16", torch.zeros(tile.size))) for tile in tiles]
-        timed(InstallOperation(0, "set", Update(0, "", zeros)))
+        timed(InstallOperation(fragment=0, rule="set", update=Update(0, "", zeros)))
         found = []
         for version in range(1, 4):
-            local.normal_()
+            local.normal_()  # stands in for training
             operations.spent_s.clear()
-            cut = CutOperation(0, codec="int4")
+            cut = CutOperation(fragment=0, codec="int4")
             cut_s = timed(cut)
             files = cut.files.result() if ranks.is_first else []
-            updates = [TileUpdate(None, (file,)) for file in files]
-            install_s = timed(InstallOperation(0, "keep", Update(version, "", updates), cut, 1.0))
+            # Install our own pseudo-gradient as the next version, as if it had been merged.
+            updates = [TileUpdate(increments=(file,)) for file in files]
+            update = Update(version, "", updates)
+            install_s = timed(
+                InstallOperation(fragment=0, rule="keep", update=update, accepted=cut, scale=1.0)
+            )
             stages_s = {
                 name: spent_s / layout.numel for name, spent_s in operations.spent_s.items()
             }

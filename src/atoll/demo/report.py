@@ -11,7 +11,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -23,7 +23,7 @@ from atoll.common.store.disk import write_whole
 from atoll.core import effects as fx
 from atoll.core import events as ev
 from atoll.core import messages as msg
-from atoll.core.ids import PseudoGradientId
+from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.demo.file import DemoFile
 from atoll.launcher.config.run_folder import RunFolder
 
@@ -117,16 +117,19 @@ def build_report(
 ) -> Report:
     """Collect all metrics, and verify the tapes."""
     past = load_history(folder.blobs())
-    status, last = past.status, past.points[-1] if past.points else Point(past.at)
-    learners, trained = file.local.learners, last.trained
+    status = past.status
+    last = past.points[-1] if past.points else Point(past.at)  # has the run's totals
+    learners = file.local.learners
+    trained = last.trained
+    learner_s = last.asked_s  # the time of all learners together
     verdict = verify(folder.tapes)
     steps = trained // file.train.step_tokens
-    gradient = BF16_BYTES * published.num_params
+    gradient_bytes = BF16_BYTES * published.num_params
     return Report(
         run=file.syncer.name,
         run_dir=str(folder.root),
-        seconds=round(last.asked_s / learners, 1),
-        goodput=round(last.merged_s / max(1e-9, last.asked_s), 4),
+        seconds=round(learner_s / learners, 1),
+        goodput=round(last.merged_s / max(1e-9, learner_s), 4),
         participation=round(status.get("participation", 0.0), 4),
         faults=len(faults),
         healed=sum(fault.heal_s >= 0 for fault in faults),
@@ -140,7 +143,7 @@ def build_report(
         verified=verdict.ok,
         bytes_up=last.bytes_in,
         bytes_down=last.bytes_out,
-        bytes_data_parallel=2 * gradient * (learners - 1) * steps // learners,
+        bytes_data_parallel=2 * gradient_bytes * (learners - 1) * steps // learners,
         parameters=published.num_params,
         data=published.data,
         data_passes=int(status.get("data_pass", 0)),
@@ -150,6 +153,26 @@ def build_report(
     )
 
 
+class _OpenFault(NamedTuple):
+    """A fault that has begun, but hasn't healed yet."""
+
+    fault: Fault
+    incarnation: int
+    """The target's incarnation when the fault began. This number rises when a learner restarts."""
+
+
+def _is_new_work(work: PseudoGradient, arrived_s: float, open_fault: _OpenFault) -> bool:
+    """Whether merging this pseudo-gradient, after a fault has ended, shows that it has healed."""
+    fault = open_fault.fault
+    if fault.who not in (work.id.learner, SYNCER):
+        return False
+    if fault.kind == KILL:  # work from before the kill may still be merged, and proves nothing
+        return work.id.incarnation > open_fault.incarnation
+    if fault.who == SYNCER:  # any merge shows that the syncer works again
+        return True
+    return arrived_s >= fault.over_s
+
+
 def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
     """Set `heal_s` for each fault that has healed, by reading the syncer's tapes in order.
 
@@ -157,40 +180,35 @@ def heal(faults: Sequence[Fault], tapes: Tapes, began_s: float) -> None:
     """
     coming = [fault for fault in faults if fault.at_s >= 0]
     coming.sort(key=lambda fault: -fault.at_s)  # the next one is last
-    unhealed: list[tuple[Fault, int]] = []
-    """Each fault, with its learner's incarnation when the fault began."""
-    lives: dict[str, int] = {}
-    arrived: dict[tuple[PseudoGradientId, int], float] = {}
-    orders: dict[tuple[int, int], fx.Merge] = {}
+    unhealed: list[_OpenFault] = []
+    incarnations: dict[str, int] = {}  # by learner
+    arrived_s: dict[tuple[PseudoGradientId, int], float] = {}  # by ID and fragment
+    # Only the decision to merge (`fx.Merge`) lists the work. `ev.Merged` says later that it's done.
+    decided: dict[tuple[int, int], fx.Merge] = {}  # by fragment and version
 
-    def heals(term: fx.MergeTerm, fault: Fault, life: int) -> bool:
-        pseudo_gradient = term.pseudo_gradient
-        if fault.who not in (pseudo_gradient.id.learner, SYNCER):
-            return False
-        if fault.kind == KILL:
-            return pseudo_gradient.id.incarnation > life
-        return (
-            fault.who == SYNCER
-            or arrived.get((pseudo_gradient.id, pseudo_gradient.fragment), -1.0) >= fault.over_s
-        )
+    def note_merge(merge: fx.Merge, at_s: float) -> None:
+        works = [term.pseudo_gradient for term in merge.terms]
+        for open_fault in list(unhealed):
+            fault = open_fault.fault
+            if fault.over_s <= at_s and any(
+                _is_new_work(work, arrived_s.get((work.id, work.fragment), -1.0), open_fault)
+                for work in works
+            ):
+                fault.heal_s = round(at_s - fault.at_s, 2)
+                unhealed.remove(open_fault)
 
     for clock_s, entry in tapes.of_syncer():
-        at_s, event = clock_s - began_s, entry.event
+        at_s = clock_s - began_s
         while coming and coming[-1].at_s <= at_s:
             fault = coming.pop()
-            unhealed.append((fault, lives.get(fault.who, 0)))
+            unhealed.append(_OpenFault(fault, incarnations.get(fault.who, 0)))
+        event = entry.event
         if isinstance(event, msg.LearnerReport):
-            lives[event.learner] = event.incarnation
+            incarnations[event.learner] = event.incarnation
         elif isinstance(event, ev.UploadArrived):
-            arrived[event.pseudo_gradient.id, event.pseudo_gradient.fragment] = at_s
-        elif isinstance(event, ev.Merged) and (event.fragment, event.version) in orders:
-            terms = orders.pop((event.fragment, event.version)).terms
-            for fault, life in list(unhealed):
-                if fault.over_s > at_s:
-                    continue
-                if any(heals(term, fault, life) for term in terms):
-                    fault.heal_s = round(at_s - fault.at_s, 2)
-                    unhealed.remove((fault, life))
+            arrived_s[event.pseudo_gradient.id, event.pseudo_gradient.fragment] = at_s
+        elif isinstance(event, ev.Merged) and (event.fragment, event.version) in decided:
+            note_merge(decided.pop((event.fragment, event.version)), at_s)
         for effect in entry.effects:
             if isinstance(effect, fx.Merge):
-                orders[effect.fragment, effect.version] = effect
+                decided[effect.fragment, effect.version] = effect

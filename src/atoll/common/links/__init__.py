@@ -66,6 +66,7 @@ class RefusedError(LinkError):
         self.status = status
         self.code = code
         self.sentence = sentence
+        # Timeout, precondition failed, too early, too many requests, or a server error.
         self.retryable = status in (408, 412, 425, 429) or status >= 500
 
 
@@ -82,5 +83,5 @@ class BadCopyError(LinkError):
 def is_final(error: LinkError) -> bool:
     """Whether an upload has failed permanently, so that resending the same bytes is pointless."""
     if isinstance(error, RefusedError):
-        return error.status in (409, 410, 413, 422)
+        return error.status in (409, 410, 413, 422)  # conflict, gone, too large, invalid
     return isinstance(error, GivenUpError)

@@ -84,6 +84,9 @@ class BulkConnection:
         self.sock: socket.socket | None = None
         """The socket that was used last."""
         self.is_fetching = False
+        """Whether a GET request is under way. Another thread reads this and `sock`, to detect
+        stuck downloads (`packets.py`).
+        """
         self._aborted = False
 
     def ask(self, request: Request) -> bytes:
@@ -93,6 +96,7 @@ class BulkConnection:
         may have closed the old one in the meantime.
         """
         opened = self._by_lane.get(request.lane)
+        # Reuse the connection only if the syncer hasn't moved to another address since.
         if opened is not None and opened.address_index == self.endpoint.where.index:
             with suppress(LinkBrokenError):
                 return self._ask(request)
@@ -129,7 +133,7 @@ class BulkConnection:
         self.sock = opened.sock
         self.is_fetching = request.method == "GET"
         try:
-            broke = self._send(opened.client, request)
+            broke_while_sending = self._send(opened.client, request)
             response = opened.client.getresponse()
             body = _read(response, request)
         except _BROKEN as error:
@@ -138,7 +142,8 @@ class BulkConnection:
             raise LinkBrokenError(f"{self.endpoint}: {describe_failure(error)}") from error
         finally:
             self.is_fetching = False
-        if broke or response.will_close or not response.isclosed():
+        has_unread_bytes = not response.isclosed()
+        if broke_while_sending or response.will_close or has_unread_bytes:
             self._close(request.lane)
         if response.status >= 300:
             raise refusal_in(response.status, body)
@@ -166,17 +171,22 @@ class BulkConnection:
         return False
 
     def _open(self, lane: int | None) -> _Opened:
-        """Connect for a lane, trying each address in turn. Raises LinkBrokenError if all fail."""
-        addresses, where = self.endpoint.addresses, self.endpoint.where
-        first = where.index
-        trouble = ""
+        """Connect for a lane, trying each address in turn. Raises LinkBrokenError if all fail.
+
+        A run may have standby syncers at other addresses. `destination` is shared by all of this
+        process's connections, and says where the active syncer is believed to be.
+        """
+        addresses = self.endpoint.addresses
+        destination = self.endpoint.where
+        first = destination.index
+        last_failure = ""
         num_wrong_servers = 0
-        for turn in range(len(addresses)):
-            index = (first + turn) % len(addresses)
+        for attempt in range(len(addresses)):
+            index = (first + attempt) % len(addresses)
             try:
                 connection = _connection(self.endpoint, addresses[index], lane)
             except _BROKEN as error:
-                trouble = f"{addresses[index]}: {describe_failure(error)}"
+                last_failure = f"{addresses[index]}: {describe_failure(error)}"
                 if isinstance(error, ssl.SSLCertVerificationError):
                     num_wrong_servers += 1
                 continue
@@ -185,13 +195,15 @@ class BulkConnection:
             ask_for_bbr(connection.sock)
             set_tcp_option(connection.sock, "TCP_NOTSENT_LOWAT", UNSENT_BYTES)
             self._by_lane[lane] = _Opened(connection, connection.sock, index)
-            where.bulk_made(index)
-            if where.index == index:
+            destination.bulk_made(index)  # has no effect while a control connection is up
+            if destination.index == index:
                 return self._by_lane[lane]
             self._close(lane)  # the control connection is at another address, so this is a standby
-            trouble = f"{addresses[index]}: the syncer is now at {addresses[where.index]}"
+            last_failure = (
+                f"{addresses[index]}: the syncer is now at {addresses[destination.index]}"
+            )
         # Retrying is pointless only if every address has a server with the wrong certificate.
-        raise LinkBrokenError(trouble, retryable=num_wrong_servers < len(addresses))
+        raise LinkBrokenError(last_failure, retryable=num_wrong_servers < len(addresses))
 
 
 def _connection(
@@ -270,6 +282,7 @@ class RateLimit:
     def __init__(self, max_mbit_s: float = 0.0):
         self.bytes_per_s = max_mbit_s * 1e6 / 8
         self._free_at_s = time.monotonic()
+        """When all bytes that were allowed so far will have been sent, at this rate."""
         self._lock = threading.Lock()
 
     def slice_bytes(self, most: int) -> int:

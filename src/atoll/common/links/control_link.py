@@ -57,7 +57,11 @@ _websocket_log.setLevel(logging.CRITICAL)
 
 
 class ControlLink:
-    """Implements `transport.Control` over the network. That class lists what `tell` receives."""
+    """Implements `transport.Control` over the network.
+
+    The link's threads call `tell` with each event: `LinkUp`, `LinkDown`, a received frame, a
+    `RefusedError`, or the exception that has crashed a thread.
+    """
 
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None]):
         self.endpoint = endpoint
@@ -65,9 +69,11 @@ class ControlLink:
         self._connect_wanted = threading.Event()
         self._closing = threading.Event()
         self._newest: deque[str] = deque(maxlen=1)
+        """The frame that waits to be sent. A deque lets two threads share it without a lock."""
         self._has_frame = threading.Event()
         self._connection: ClientConnection | None = None
-        self._unanswered_s = math.inf
+        """The open connection, if any. Only the receiving thread sets it."""
+        self._silent_since_s = math.inf
         """When the current connection was made; infinite once a frame has arrived on it."""
         self._threads: list[threading.Thread] = []
 
@@ -104,35 +110,44 @@ class ControlLink:
         """The receiving thread: whenever `connect` is called, connect and receive until the link is
         lost.
         """
-        where, addresses = self.endpoint.where, self.endpoint.addresses
-        pause_s, num_failed = 0.0, 0
+        destination, addresses = self.endpoint.where, self.endpoint.addresses
+        pause_s = 0.0  # before the next cycle through the addresses
+        num_failed = 0
         while True:
             self._connect_wanted.wait()
-            is_new_round = num_failed % len(addresses) == 0
-            wait_s = pause_s if is_new_round else HOP_S
+            is_new_cycle = num_failed % len(addresses) == 0
+            wait_s = pause_s if is_new_cycle else HOP_S
             if self._closing.wait(wait_s * random.uniform(0.5, 1.5)):
                 return
             self._connect_wanted.clear()
-            if is_new_round:
+            if is_new_cycle:
                 pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
             num_failed += 1  # until this attempt succeeds
-            index = where.index
-            self._unanswered_s = math.inf
+            index = destination.index  # `control_lost` moves it on to the next address
+            self._silent_since_s = math.inf
             try:
                 with self._open(addresses[index]) as connection:
                     pause_s, num_failed = FIRST_PAUSE_S, 0
-                    where.control_made(index)
+                    destination.control_made(index)
                     self._serve(connection)
             except (OSError, WebSocketException, EOFError) as error:
-                if isinstance(error, InvalidStatus) and error.response.status_code == 403:
-                    self._tell(refusal_in(403, bytes(error.response.body or b"")))
-                    continue
-                where.control_lost(index, len(addresses))
-                is_mute = time.monotonic() > self._unanswered_s + PING_S / len(addresses)
-                # Only the text of the library's error says which step has timed out.
-                is_mute |= isinstance(error, TimeoutError) and "handshake" in str(error)
-                why = MUTE if is_mute else _reason(error)
-                self._tell(ev.LinkDown(f"{addresses[index]}: {why}", is_mute))
+                self._report_failure(error, index)
+
+    def _report_failure(self, error: Exception, index: int) -> None:
+        """Tell the driver why the connection to the address with this index has failed."""
+        addresses = self.endpoint.addresses
+        if isinstance(error, InvalidStatus) and error.response.status_code == 403:
+            # The syncer is here, but refuses our credentials. Another address wouldn't help.
+            self._tell(refusal_in(403, bytes(error.response.body or b"")))
+            return
+        self.endpoint.where.control_lost(index, len(addresses))
+        # The syncer is *mute* if TCP connects, but the handshake or the first frame never arrives.
+        got_no_frame = time.monotonic() > self._silent_since_s + PING_S / len(addresses)
+        # Only the text of the library's error says which step has timed out.
+        got_no_handshake = isinstance(error, TimeoutError) and "handshake" in str(error)
+        is_mute = got_no_frame or got_no_handshake
+        why = MUTE if is_mute else _reason(error)
+        self._tell(ev.LinkDown(f"{addresses[index]}: {why}", is_mute))
 
     def _serve(self, connection: ClientConnection) -> None:
         """Pass incoming frames to `tell` until the connection is lost."""
@@ -141,13 +156,14 @@ class ControlLink:
         # Have Linux close the connection if our data goes unacknowledged for 1.5 * PING_S. Pings
         # alone aren't enough: a ping stuck behind unsent data never starts its timeout. And the
         # kernel would keep backing off between retransmissions, long after the link is back.
-        set_tcp_option(connection.socket, "TCP_USER_TIMEOUT", int(1500 * PING_S))
-        self._connection, self._unanswered_s = connection, time.monotonic()
+        set_tcp_option(connection.socket, "TCP_USER_TIMEOUT", int(1.5 * PING_S * 1000))  # in ms
+        self._connection = connection
+        self._silent_since_s = time.monotonic()
         try:
             self._tell(ev.LinkUp())
             while True:
                 self._tell(connection.recv())
-                self._unanswered_s = math.inf
+                self._silent_since_s = math.inf
         finally:
             self._connection = None
             _drop(connection)

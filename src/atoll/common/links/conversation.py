@@ -5,8 +5,15 @@ syncer answers with files called *replies*. `common/protocol/letters.py` has the
 `syncer/api/mailbox.py` is the syncer's side.
 
 One thread writes letters, and another polls for replies. Callers only change the state that the
-next letter is made from, and wake the writer. One lock, `_changed`, guards that state. While the
-process isn't waiting for anything, neither thread accesses the store.
+next letter is made from, and wake the writer. One lock, `_condition`, guards that state. While
+the process isn't waiting for anything, neither thread accesses the store.
+
+A `Conversation` has two uses, which share the same letters:
+
+* **Commands.** `ask` blocks until a reply has the answer. Until then, every letter repeats the
+  command, so a lost letter or a new syncer needs no special handling.
+* **The control link** imitates a learner's WebSocket. It is *up* from the first reply after
+  `connect`, until the store fails, or the syncer refuses a frame or stays silent.
 """
 
 from __future__ import annotations
@@ -19,6 +26,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from http import HTTPStatus
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -56,6 +65,15 @@ REPEAT_S = 2 * ALIVE_S
 """After this long without a reply, write again: the syncer that read the letter may have died."""
 SILENT_S = 4 * ALIVE_S
 """After this long without a reply, assume that there is no syncer."""
+ENVELOPE_BYTES = 1 << 16
+"""The room that a letter needs in addition to a command's body."""
+
+
+class _PendingCommand(NamedTuple):
+    """A command that has no answer yet, and the future that `ask` is waiting for."""
+
+    command: Asked
+    answer: Future[Answered]
 
 
 class Conversation:
@@ -68,15 +86,17 @@ class Conversation:
     def __init__(self, endpoint: Endpoint, tell: Callable[[object], None] = lambda _: None) -> None:
         self.endpoint = endpoint
         self.postbox = Postbox(folder_of(endpoint.pass_), endpoint.learner, secrets.token_hex(8))
-        self._changed = threading.Condition()
+        """Gives the file names of this process's letters and replies."""
+        self._condition = threading.Condition()
         self._tell = tell
         self._numbers = itertools.count(1)
-        self._asked: dict[int, tuple[Asked, Future[Answered]]] = {}
+        self._unanswered: dict[int, _PendingCommand] = {}
         """The unanswered commands, by number. Every letter repeats them."""
         self._frame = ""
-        self._heard = 0
+        """The newest frame, which every letter repeats. Empty if this link hasn't sent one yet."""
+        self._last_reply = 0
         """The number of the last reply that was read."""
-        self._wants_news = False
+        self._wants_link = False
         """Whether `connect` has been called since the link was last down."""
         self._is_up = False
         """Whether a syncer has replied since `connect` was called."""
@@ -95,7 +115,7 @@ class Conversation:
         """The store. It is opened on first use, because a bucket client starts threads that
         wouldn't survive a fork.
         """
-        with self._changed:
+        with self._condition:
             if self._store is None:
                 self._store = store_at(self.endpoint.store)
             return self._store
@@ -105,26 +125,26 @@ class Conversation:
 
         Raises RefusedError, or LinkBrokenError if no syncer answers (within `limit_s`, if given).
         """
-        if len(request.body) > LONGEST_BYTES - (1 << 16):
+        if len(request.body) > LONGEST_BYTES - ENVELOPE_BYTES:
             raise LinkError(
                 f"{request.path} has {len(request.body)} bytes, but a run in a store takes only "
                 f"{LONGEST_BYTES}: use a run with a server",
                 retryable=False,
             )
         answered: Future[Answered] = Future()
-        with self._changed:
+        with self._condition:
             if self._is_closing:
                 raise GivenUpError("this site has left")
             if self._crash is not None:
                 raise self._crash
             asked = Asked(next(self._numbers), request.method, request.path, bytes(request.body))
-            self._asked[asked.number] = (asked, answered)
+            self._unanswered[asked.number] = _PendingCommand(asked, answered)
             self._write_within(0.0)
         try:
             answer = answered.result(limit_s)
         except TimeoutError:
-            with self._changed:
-                self._asked.pop(asked.number, None)
+            with self._condition:
+                self._unanswered.pop(asked.number, None)
             raise LinkBrokenError(f"{self.endpoint}: no answer for {limit_s:g} s") from None
         if answer.status >= 300:
             raise refusal_in(answer.status, answer.body)
@@ -132,23 +152,24 @@ class Conversation:
 
     def connect(self) -> None:
         """Start the control link by writing a letter. Frames are dropped until a syncer replies."""
-        with self._changed:
-            if not self._wants_news:
-                self._wants_news = True
+        with self._condition:
+            if not self._wants_link:
+                self._wants_link = True
                 self._write_within(0.0)
 
     def send(self, frame: str) -> None:
         """Send a frame with the next letter. It replaces an earlier frame that is still waiting."""
-        with self._changed:
+        with self._condition:
             if self._is_up:
-                self._write_within(GAP_S if self._frame else 0.0)
+                is_first_frame = not self._frame  # the learner can't join until it arrives
+                self._write_within(0.0 if is_first_frame else GAP_S)
                 self._frame = frame
 
     def close(self, limit_s: float) -> None:
         """Write the last letter, and wait up to `limit_s` for the threads to end."""
-        with self._changed:
+        with self._condition:
             self._is_closing = True
-            self._changed.notify_all()
+            self._condition.notify_all()
         until_s = time.monotonic() + limit_s
         for thread in self._threads:
             thread.join(max(0.0, until_s - time.monotonic()))
@@ -158,52 +179,56 @@ class Conversation:
         """Schedule a letter for at most `delay_s` from now. The caller must hold the lock."""
         self._write_at_s = min(self._write_at_s, time.monotonic() + delay_s)
         if not self._threads:
-            for task in (self._write, self._read):
+            for task in (self._write_letters, self._read_replies):
                 thread = new_thread("letters", task, on_crash=self._crashed)
                 self._threads.append(thread)
                 thread.start()
-        self._changed.notify_all()
+        self._condition.notify_all()
 
     @property
     def _is_waiting(self) -> bool:
         """Whether the process expects a reply: it has an unanswered command or a control link."""
-        return self._wants_news or bool(self._asked)
+        return self._wants_link or bool(self._unanswered)
 
     def _crashed(self, error: Exception) -> None:
-        with self._changed:
+        with self._condition:
             self._crash = error
             self._tell(error)
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         """Fail all unanswered commands with this error, and take the control link down."""
-        with self._changed:
-            asked, self._asked = self._asked, {}
+        with self._condition:
+            failed, self._unanswered = self._unanswered, {}
             self._silent_since_s = math.inf
-            for _, answered in asked.values():
-                answered.set_exception(error)
+            for pending in failed.values():
+                pending.answer.set_exception(error)
             self._hang_up(str(error))
 
     def _hang_up(self, why: str) -> None:
         """Take the control link down, and report that to `tell`."""
-        if self._wants_news and not self._is_closing:
-            self._wants_news, self._is_up, self._frame = False, False, ""
+        if self._wants_link and not self._is_closing:
+            self._wants_link = self._is_up = False
+            self._frame = ""
             self._tell(ev.LinkDown(why))
 
     def _store_failed(self, error: StoreError) -> None:
         self._fail(LinkBrokenError(str(error), retryable=not isinstance(error, OtherRun)))
-        with self._changed:  # pause here, because callers retry without a delay
-            self._changed.wait_for(lambda: self._is_closing, GAP_S)
+        with self._condition:  # pause here, because callers retry without a delay
+            self._condition.wait_for(lambda: self._is_closing, GAP_S)
 
     # ------------------------------------------------------------ writing
 
-    def _write(self) -> None:
+    def _write_letters(self) -> None:
         """The writing thread: write each letter when it is due, up to the last letter."""
         is_checked = False
         for number in itertools.count(1):
-            letter, name = self._next_letter(), self.postbox.letter(number)
+            letter = self._next_letter()
+            name = self.postbox.letter(number)
             try:
-                if not is_checked:  # another run's syncer couldn't sign a refusal that we accept
+                # If the store now holds another run, that run's syncer can't tell us so, because
+                # it can't sign a reply that we accept. So check for ourselves, once.
+                if not is_checked:
                     check_run(self.store(), self.endpoint.run_id)
                     is_checked = True
                 self.store().create(name, seal(self.endpoint.pass_, name, letter))
@@ -211,76 +236,92 @@ class Conversation:
                 self._store_failed(error)
             if letter.is_last:
                 return
-            with self._changed:
+            with self._condition:
                 if self._is_waiting:  # start the timeout only now: a large letter takes a while
                     self._silent_since_s = min(self._silent_since_s, time.monotonic())
 
     def _next_letter(self) -> Letter:
         """Wait until a letter is due, and build it from the current state."""
-        with self._changed:
+        with self._condition:
             wrote_s = time.monotonic()
-            while not self._is_closing:
-                repeat_s = max(wrote_s, self._silent_since_s) + REPEAT_S
-                due_s = min(self._write_at_s, repeat_s if self._is_waiting else math.inf)
-                if due_s <= time.monotonic():
-                    break
-                self._changed.wait(min(REPEAT_S, due_s - time.monotonic()))
-            else:
-                return Letter(self._heard, self._frame, is_last=True)
+            while not self._is_closing and self._due_s(wrote_s) > time.monotonic():
+                self._condition.wait(min(REPEAT_S, self._due_s(wrote_s) - time.monotonic()))
+            if self._is_closing:
+                return Letter(heard=self._last_reply, frame=self._frame, is_last=True)
             self._write_at_s = math.inf
-            asked = [command for command, _ in self._asked.values()]
-            return Letter(self._heard, self._frame, tuple(asked[:MAX_OPEN]))
+            commands = tuple(pending.command for pending in self._unanswered.values())
+            return Letter(heard=self._last_reply, frame=self._frame, asked=commands[:MAX_OPEN])
+
+    def _due_s(self, wrote_s: float) -> float:
+        """When to write the next letter: as scheduled, or sooner if a reply is overdue."""
+        if not self._is_waiting:
+            return self._write_at_s
+        return min(self._write_at_s, max(wrote_s, self._silent_since_s) + REPEAT_S)
 
     # ------------------------------------------------------------ reading
 
-    def _read(self) -> None:
+    def _read_replies(self) -> None:
         """The reading thread: poll for the next reply, as long as the process expects one."""
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._is_waiting or self._is_closing)
+            with self._condition:
+                self._condition.wait_for(lambda: self._is_waiting or self._is_closing)
                 if self._is_closing:
                     return
-            name = self.postbox.reply(self._heard + 1)
+            name = self.postbox.reply(self._last_reply + 1)
             try:
                 body = self.store().get(name)
             except StoreError as error:
                 self._store_failed(error)
                 continue
             if body is not None:
-                self._take(open_letter(self.endpoint.pass_, name, body, Reply))
+                self._handle_reply(open_letter(self.endpoint.pass_, name, body, Reply))
             elif time.monotonic() > self._silent_since_s + SILENT_S:
                 why = explain(problems.SyncerSilent(SILENT_S), site.audience())
                 self._fail(LinkBrokenError(f"{self.endpoint}: {why}"))
             else:
                 time.sleep(self.store().poll_s)
 
-    def _take(self, reply: Reply | None) -> None:
+    def _handle_reply(self, reply: Reply | None) -> None:
         """Handle the next reply. None stands for an invalid reply, which is skipped."""
-        with self._changed:
-            self._heard += 1
+        with self._condition:
+            self._last_reply += 1
             if reply is None:
                 return
-            if reply.answered and len(self._asked) > MAX_OPEN:
-                self._write_within(0.0)
-            for answer in reply.answered:
-                with suppress(KeyError):  # its caller has given up
-                    _, answered = self._asked.pop(answer.number)
-                    answered.set_result(answer)
-            for asked, answered in self._asked.values():
-                # Only once: with the ticket of the next syncer, the order could run again.
-                if is_order(asked.path) and not asked.ticket:
-                    self._asked[asked.number] = (replace(asked, ticket=reply.ticket), answered)
-                    self._write_within(0.0)
+            self._deliver_answers(reply.answered)
+            self._add_ticket_to_orders(reply.ticket)
             self._silent_since_s = time.monotonic() if self._is_waiting else math.inf
-            if not self._wants_news:
-                return
-            if not self._is_up:
-                self._is_up = True
-                self._tell(ev.LinkUp())
-            if reply.frame:
-                self._tell(reply.frame)
-            if reply.refused is not None:
-                error = refusal_in(reply.refused.status, reply.refused.body)
-                if error.status == 403:
-                    self._tell(error)
-                self._hang_up(f"{self.endpoint}: {error}")
+            if self._wants_link:
+                self._update_link(reply)
+
+    def _deliver_answers(self, answers: tuple[Answered, ...]) -> None:
+        """Wake the callers of `ask` whose commands were answered."""
+        if answers and len(self._unanswered) > MAX_OPEN:
+            self._write_within(0.0)  # some commands didn't fit into a letter, and now there is room
+        for answer in answers:
+            with suppress(KeyError):  # its caller has given up
+                self._unanswered.pop(answer.number).answer.set_result(answer)
+
+    def _add_ticket_to_orders(self, ticket: str) -> None:
+        """Send each new *order* (an operator's command, such as `stop`) again, with this ticket.
+
+        The syncer only executes an order that quotes the random ticket from one of its replies, so
+        that an old letter can't be replayed. An order never gets a second ticket: with the ticket
+        of the next syncer, it could run twice.
+        """
+        for number, (command, answer) in self._unanswered.items():
+            if is_order(command.path) and not command.ticket:
+                self._unanswered[number] = _PendingCommand(replace(command, ticket=ticket), answer)
+                self._write_within(0.0)
+
+    def _update_link(self, reply: Reply) -> None:
+        """Report what a reply means for the control link to `tell`, as a WebSocket would."""
+        if not self._is_up:
+            self._is_up = True
+            self._tell(ev.LinkUp())
+        if reply.frame:
+            self._tell(reply.frame)
+        if reply.refused is not None:  # the syncer has rejected our frame
+            error = refusal_in(reply.refused.status, reply.refused.body)
+            if error.status == HTTPStatus.FORBIDDEN:  # our credentials don't allow it
+                self._tell(error)
+            self._hang_up(f"{self.endpoint}: {error}")

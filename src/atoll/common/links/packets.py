@@ -47,7 +47,8 @@ class Counted(NamedTuple):
     sent: int
 
 
-_UNUSED = Counted(0, 0, 0, 0)
+_UNUSED = Counted(waiting=0, moved=0, again=0, sent=0)
+"""The counters of a new connection."""
 
 
 class _Known(NamedTuple):
@@ -63,7 +64,7 @@ class _Known(NamedTuple):
 
 @dataclass(slots=True)
 class Packets:
-    """Tracks the kernel's counters for all bulk connections.
+    """Tracks the kernel's counters for all connections that carry uploads or downloads.
 
     Call `poll` every few seconds while the control connection is up. If the control connection is
     lost, start over with a new `Packets`.
@@ -73,7 +74,9 @@ class Packets:
     """Whether a download got stuck. The learner's driver clears this when a download succeeds."""
     _known: dict[socket.socket, _Known] = field(default_factory=dict)
     _again: float = 0.0
+    """How many of the `_sent` packets were retransmissions."""
     _sent: float = 0.0
+    """How many packets all connections have sent recently (see `RECENT_PACKETS`)."""
 
     def poll(self, connections: Mapping[socket.socket, bool], now_s: float) -> dict[str, bool]:
         """Whether the link is stuck (key `UNSENT`) or loses many packets (key `LOSSY`).
@@ -87,19 +90,23 @@ class Packets:
             found = counted(sock)
             if found is None:
                 continue
-            last, added, since_s = before.get(sock) or _Known(_UNUSED, _UNUSED, now_s)
-            is_busy = found.waiting or is_fetching
-            if found.moved != last.moved or not is_busy:
-                # Count packets only once the transfer has got past them. Otherwise the
-                # retransmissions of a transfer that is getting stuck would look like a lossy link.
-                past = last if is_busy else found
-                self._again += past.again - added.again
-                self._sent += past.sent - added.sent
-                added, since_s = past, now_s
-            elif now_s - since_s >= STUCK_S:
-                added, is_stuck = found, True
+            known = before.get(sock) or _Known(last=_UNUSED, added=_UNUSED, since_s=now_s)
+            is_busy = found.waiting > 0 or is_fetching
+            if not is_busy:
+                # The connection is idle, so everything that it has sent has arrived.
+                self._add_to_totals(known.added, found)
+                known = known._replace(added=found, since_s=now_s)
+            elif found.moved != known.last.moved:
+                # The transfer is moving, but it may have got stuck since the last poll. Then its
+                # newest retransmissions would look like a lossy link, so count up to that poll.
+                self._add_to_totals(known.added, known.last)
+                known = known._replace(added=known.last, since_s=now_s)
+            elif now_s - known.since_s >= STUCK_S:
+                # The transfer is stuck. Leave its retransmissions out of the totals for good.
+                known = known._replace(added=found)
+                is_stuck = True
                 self.cannot_fetch |= is_fetching
-            self._known[sock] = _Known(found, added, since_s)
+            self._known[sock] = known._replace(last=found)
         if is_stuck:
             return {UNSENT: True}  # the driver clears this when transfers succeed again
         if self._sent < MIN_PACKETS:
@@ -107,6 +114,11 @@ class Packets:
         if self._sent > RECENT_PACKETS:
             self._again, self._sent = self._again / 2, self._sent / 2
         return {LOSSY: self._again > LOSSY_SHARE * self._sent}
+
+    def _add_to_totals(self, start: Counted, end: Counted) -> None:
+        """Add the packets that a connection has sent between two readings of its counters."""
+        self._again += end.again - start.again
+        self._sent += end.sent - start.sent
 
 
 def counted(connection: socket.socket) -> Counted | None:

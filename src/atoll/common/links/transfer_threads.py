@@ -77,6 +77,7 @@ class TransferThreads:
         """Measures the link's speed in this direction."""
         self._meter_lock = threading.Lock()
         self._tasks: queue.SimpleQueue[tuple[Task, Future[None]] | None] = queue.SimpleQueue()
+        """The waiting tasks, each with its future. None tells a thread to exit."""
         self._stopping = False
         self._threads: list[threading.Thread] = []
         self._connections: list[Connection] = []
@@ -145,12 +146,12 @@ class TransferThreads:
             return move()
         body = None
         with self._meter_lock:
-            tile = self.meter.began(time.monotonic())
+            transfer = self.meter.began(time.monotonic())
         try:
             body = move()
         finally:
             with self._meter_lock:
-                self.meter.ended(time.monotonic(), tile, len(body or b""))
+                self.meter.ended(time.monotonic(), transfer, len(body or b""))
         return body
 
     def note_progress(self) -> None:

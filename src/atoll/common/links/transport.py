@@ -1,6 +1,8 @@
 """Uploads pseudo-gradients and downloads new versions of the model, over any kind of link.
 
 The model is split into *fragments*, and a fragment is transferred as several files called *tiles*.
+The syncer's *merger* processes do the arithmetic, and a *lane* is a group of tiles that one merger
+handles. A *pseudo-gradient* is the change that a learner's training has made to one fragment.
 
 * An upload writes its tiles, and then sends a *commit* request. The answer lists the tiles that are
   still missing, so an interrupted upload resumes by committing first.
@@ -120,6 +122,7 @@ class Transport(ABC):
     endpoint: Endpoint
     tell: Callable[[Any], None] = lambda _: None
     max_up_mbit_s: float = 0.0
+    """The limit on the upload speed. 0: no limit."""
     num_connections: int = NUM_CONNECTIONS
     is_served: ClassVar[bool]
     """Whether files come from a merger, which can add up increments for us."""
@@ -129,7 +132,9 @@ class Transport(ABC):
         """Roughly how many bytes of tiles were downloaded."""
         self.up_limit = RateLimit(self.max_up_mbit_s)
         self.up = TransferThreads(self.num_connections, self.connect, self.tell)
+        """The threads for uploads. `up.carry` spreads the tiles of one transfer over them."""
         self.down = TransferThreads(self.num_connections, self.connect, self.tell)
+        """The threads for downloads."""
 
     def stop(self, limit_s: float) -> None:
         """Interrupt all transfers, and wait up to `limit_s` for each direction's threads."""
@@ -179,7 +184,7 @@ class Transport(ABC):
             except LinkBrokenError:
                 if num_retries + 1 >= TRIES:
                     raise
-                to_send = ()
+                to_send = ()  # we don't know what has arrived, so begin with a commit
         raise LinkBrokenError("its tiles keep getting lost or damaged on their way")
 
     def send_tiles(
@@ -208,13 +213,17 @@ class Transport(ABC):
     def _commit(
         self, own: Connection, upload: TileUpload, wanted: Callable[[], bool]
     ) -> Sequence[int]:
-        """Commit, and return the tiles that are missing."""
+        """Commit, and return the tiles that are missing.
+
+        Through a bucket, the mergers may still be reading the tiles. Then this asks again.
+        """
         path = self.endpoint.path(f"{upload.place}/{COMMIT}")
         request = Request("POST", path, upload.commit())
         while True:
             _raise_unless(wanted)
             answer = decoded(own.ask(request), Committed)
             if not answer.is_reading:
+                # Ignore tile numbers that this upload doesn't have.
                 return [tile for tile in answer.missing if tile in upload.digests]
             self.up.note_progress()
 
@@ -234,6 +243,7 @@ class Transport(ABC):
         if base is not None and base.version == update.version:
             return base
         found = Published.after(update, layout.tiles[fragment], base)
+        # Only some versions are published with a checksum.
         if update.checksum not in (None, found.checksums[found.version]):
             raise BadCopyError(f"version {found.version} has the wrong checksum")
         return found
@@ -250,13 +260,18 @@ class Transport(ABC):
     ) -> Update:
         """Download the files that update a fragment from `base` to its newest version.
 
-        `base` is the version that the reader has, if any. `own_files` and `kept` are `Download`'s
-        `own` and `kept`. Raises LinkBrokenError, RefusedError or BadCopyError.
+        `base` is the version that the reader has, if any. Without a base, `own_files` returns the
+        reader's initial weights, so that tiles that equal version 0 needn't be downloaded. `kept`
+        collects the tiles as they arrive: pass the same dictionary again to resume after an error.
+
+        Raises LinkBrokenError, RefusedError or BadCopyError.
         """
         tiles = layout.tiles[fragment]
 
-        def fetch(chain: Chain) -> Update:
-            download = Download(chain, tiles, base, own_files, self.is_served, kept)
+        def read_all_tiles(chain: Chain) -> Update:
+            download = Download(
+                chain, tiles, base, own=own_files, is_served=self.is_served, kept=kept
+            )
 
             def read(connection: Connection, tile: int) -> None:
                 download.read(self.reader(connection, layout, fragment, tile), tile)
@@ -264,18 +279,20 @@ class Transport(ABC):
             self.down.carry(own, in_lane_order(layout, fragment), read)
             return download.result()
 
-        known = -1 if base is None else base.version
-        chain = self.chain(own, fragment, known, at_least)
+        base_version = -1 if base is None else base.version
+        chain = self.chain(own, fragment, base_version, at_least)
         try:
             while True:
                 if len(chain.full.tiles) != len(tiles):
                     raise BadCopyError(f"fragment {fragment} has other tiles in this run")
                 try:
-                    return fetch(chain)
+                    return read_all_tiles(chain)
                 except TileDamaged:
-                    before, chain = chain, self.chain(own, fragment, known, NEWEST)
-                    # If the full copy has changed, a snapshot has replaced the files: try again.
-                    if chain.full.name == before.full.name:
+                    # A file may only be missing because the syncer has written a new full copy
+                    # during our download, and deleted the old files. If so, try the new chain.
+                    old_full_copy = chain.full.name
+                    chain = self.chain(own, fragment, base_version, NEWEST)
+                    if chain.full.name == old_full_copy:
                         raise
         except (CopyDiffers, TileDamaged, ValueError) as error:
             raise BadCopyError(str(error)) from error
@@ -330,8 +347,8 @@ def in_lane_order(layout: Layout, fragment: int, numbers: Sequence[int] | None =
     if numbers is None:
         numbers = range(len(tiles))
     # Each lane counts its own tiles, so all first tiles come before all second ones.
-    turns = [count() for _ in range(layout.num_lanes)]
-    return sorted(numbers, key=lambda tile: next(turns[tiles[tile].owner(layout.num_lanes)]))
+    counters = [count() for _ in range(layout.num_lanes)]
+    return sorted(numbers, key=lambda tile: next(counters[tiles[tile].owner(layout.num_lanes)]))
 
 
 for _kind in (Chain, Committed):  # msgspec may crash if two threads race to first use a class

@@ -10,15 +10,18 @@ first.
 
 The syncer calls `Health.judge` about once a second. Little is remembered between calls: when the
 state last changed, the recent merges, and the recent losses.
+
+The model is split into *fragments*, which are merged in turn. Each merge gives a fragment its next
+version. A *sync interval* (H) is the number of steps in which every fragment is merged once.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
 from dataclasses import dataclass, field
-from statistics import median
+from typing import NamedTuple
 
+from atoll.common.observe.rising_loss import LossWatch
 from atoll.common.observe.status import HealthStatus, LearnerStatus, Status, outcome_in
 from atoll.core import problems
 from atoll.core.explain import BY_HAND, Audience, explain
@@ -44,23 +47,13 @@ while another one has been merged this many times.
 """
 LEFT_BEHIND_S = 60.0
 """The least time without a merge before a fragment counts as stuck: twice a first round's limit."""
-RISE, MIN_RISE = 1.25, 0.5
-"""Warn only if the training loss exceeds its best value by both this factor and this amount. The
-amount matters in reinforcement learning, where the loss is always close to 0."""
-NOISE_FACTOR = 3
-"""In addition to `MIN_RISE`, the loss has to rise by this many times its noise. With small batches,
-the best median so far may be a fluke, and random variation would look like a rise.
-"""
-NOISE_GROWTH = 3
-"""The noise is capped at this many times the noise at the best loss. Otherwise a loss that keeps
-growing would never cause a warning, because its noise grows with it.
-"""
-EXPLOSION = 100
-"""Also warn if the loss exceeds this many times a learner's first loss (taken as at least 1). A
-loss that diverges from the start never has a good median to compare with.
-"""
-LOSSES = 20
-"""Compare the median of this many consecutive losses, because a single one is mostly noise."""
+
+
+class _LastMerge(NamedTuple):
+    """When a fragment's last merge was seen, and the versions of all fragments at that time."""
+
+    seen_s: float
+    versions: list[int]
 
 
 @dataclass(slots=True)
@@ -71,27 +64,24 @@ class Health:
     audience: Audience = BY_HAND
     """Who reads the syncer's log and dashboard."""
     _state: str = ""
+    """The last verdict; empty before the first call of `judge`."""
     _since_s: float = 0.0
+    """When the run entered `_state`."""
     _merges: int = 0
+    """The run's number of merges, in the last status."""
     _merged_s: float = 0.0
     """When the last merge was seen or, if there hasn't been one, when merging could begin."""
     _excused_s: float = 0.0
     """The last time that no merge could be expected, such as when no learner was training."""
     _has_merged: bool = False
-    _turns: list[tuple[float, list[int]]] = field(default_factory=list)
-    """For each fragment: when its last merge was seen, and all versions at that time."""
-    _losses: defaultdict[str, deque[float]] = field(
-        default_factory=lambda: defaultdict(lambda: deque(maxlen=LOSSES))
-    )
-    """Each learner's latest losses."""
-    _first: dict[str, float] = field(default_factory=dict)
-    """Each learner's first loss."""
-    _best: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """Each learner's lowest median loss so far, and the noise at that time."""
+    """Whether this process has seen a merge."""
+    _last_merges: list[_LastMerge] = field(default_factory=list)
+    """One item for each fragment."""
+    _losses: LossWatch = field(default_factory=LossWatch)
 
     def judge(self, now_s: float, status: Status) -> HealthStatus:
         """Compute the health from the rest of the status."""
-        self._count(now_s, status)
+        self._note_merges(now_s, status)
         state, found = self._state_of(now_s, status)
         if state != self._state:
             self._state, self._since_s = state, now_s
@@ -107,7 +97,7 @@ class Health:
             "left_s": _left_s(status, tokens_per_s) if state in (HEALTHY, DEGRADED) else None,
         }
 
-    def _count(self, now_s: float, status: Status) -> None:
+    def _note_merges(self, now_s: float, status: Status) -> None:
         """Note whether there was a new merge, and whether a merge could be expected at all."""
         merges = status["tally"]["merges"] if "tally" in status else 0
         # On a slow link, a learner may spend minutes downloading the model before its first step.
@@ -115,14 +105,16 @@ class Health:
         if status["waiting"] or status.get("pause") or not any_training:
             self._excused_s = now_s
         could_merge = self._has_merged or any_training
-        if not self._state or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
-            # Merges before this process started don't count.
+        is_first_status = not self._state
+        if is_first_status or status["phase"] not in (TRAINING, FINISHING) or not could_merge:
+            # Merging hasn't begun in this process, so don't start the clock yet. Merges from before
+            # a restart of the syncer don't count.
             self._merges, self._merged_s = merges, now_s
         elif merges > self._merges:
             self._merges, self._merged_s = merges, now_s
             self._has_merged = True
 
-    def _left_behind(self, now_s: float, status: Status) -> str:
+    def _find_stuck_fragment(self, now_s: float, status: Status) -> str:
         """Describe a fragment that is stuck while others are being merged; empty if there is none.
 
         The time since the last merge doesn't show that: with seven of eight fragments stuck, merges
@@ -131,14 +123,16 @@ class Health:
         """
         fragments = status.get("fragments", [])
         versions = [fragment["version"] for fragment in fragments]
-        self._turns = self._turns or [(now_s, versions)] * len(versions)
+        if not self._last_merges:
+            self._last_merges = [_LastMerge(now_s, versions)] * len(versions)
         stuck = []
-        for index, (seen_s, then) in enumerate(self._turns):
-            missed = max(new - old for new, old in zip(versions, then, strict=True))
-            if versions[index] != then[index]:
-                self._turns[index] = (now_s, versions)
-            elif missed >= MISSED_TURNS and now_s - seen_s > LEFT_BEHIND_S:
-                stuck.append((seen_s, index))
+        for index, last in enumerate(self._last_merges):
+            # The most merges that any fragment has had since this fragment's last merge.
+            missed = max(new - old for new, old in zip(versions, last.versions, strict=True))
+            if versions[index] != last.versions[index]:
+                self._last_merges[index] = _LastMerge(now_s, versions)
+            elif missed >= MISSED_TURNS and now_s - last.seen_s > LEFT_BEHIND_S:
+                stuck.append((last.seen_s, index))
         if not stuck:
             return ""
         since_s, oldest = min(stuck)
@@ -146,79 +140,76 @@ class Health:
         why = fragments[oldest]["refused"] or fragments[oldest]["doing"] or "it isn't being called"
         return f"fragment {oldest}{more} was last merged {now_s - since_s:.0f} s ago: {why}"
 
-    def _risen_loss(self, status: Status) -> str:
-        """A warning with advice, if the loss has risen sharply at some learners."""
-        found = []
-        for name, learner in status["learners"].items():
-            loss, losses = learner.get("figures", {}).get("loss"), self._losses[name]
-            if loss is not None and loss not in losses:  # it is new
-                losses.append(loss)
-                self._first.setdefault(name, loss)
-            if len(losses) == LOSSES:
-                now, first = median(losses), self._first[name]
-                noise = median([abs(value - now) for value in losses])
-                self._best[name] = min(self._best.get(name, (now, noise)), (now, noise))
-                best, noise_at_best = self._best[name]
-                noise = min(noise, NOISE_GROWTH * noise_at_best)
-                if now > max(RISE * best, best + MIN_RISE + NOISE_FACTOR * noise):
-                    found.append(f"{name} rose from {best:.3g} to {now:.3g}")
-                elif now > EXPLOSION * max(1.0, abs(first)):
-                    found.append(f"{name} rose from {first:.3g} to {now:.3g}")
-        if not found:
-            return ""
-        more = f" (also rising at {len(found) - 1} more)" if len(found) > 1 else ""
-        return (
-            f"the training loss at {found[0]}{more}: check each site's learning rate and data. "
-            "`atoll rollback` restores an earlier model"
-        )
-
     def _state_of(self, now_s: float, status: Status) -> tuple[str, list[problems.Problem]]:
-        """The run's state, and the problems that explain it."""
+        """The run's state, and the problems that explain it. The first case that applies wins."""
         phase = status["phase"]
-        waiting = _decoded([status.get("waiting_problem", "")]) or _plain(status["waiting"])
-        degraded = _decoded(status.get("degraded_problems", [])) or _plain(status["degraded"])
-        trouble = _plain(status["trouble"])
-        if outcome_in(status) == "suspended":
+        # The status has three kinds of bad news: why merging has to wait, what is wrong with some
+        # sites, and why the syncer can't save. The first two may also come as typed problems, which
+        # can be worded for the audience.
+        waiting = _decode_problems([status.get("waiting_problem", "")]) or _as_problems(
+            status["waiting"]
+        )
+        degraded = _decode_problems(status.get("degraded_problems", [])) or _as_problems(
+            status["degraded"]
+        )
+        trouble = _as_problems(status["trouble"])
+        outcome = outcome_in(status)
+        if outcome == "suspended":
             return SUSPENDED, [problems.RunSuspended(status["why"])]
-        if outcome := outcome_in(status):
-            return FINISHED if outcome == "complete" else outcome, _plain(status["why"])
+        if outcome:
+            return FINISHED if outcome == "complete" else outcome, _as_problems(status["why"])
         if any(isinstance(problem, problems.CannotSave) for problem in waiting):
-            return STOPPED, waiting
+            return STOPPED, waiting  # in any phase: the run can't even start or end
         if phase == FINISHING:
             return ENDING, waiting
+        # Waiting before the first merge, such as for more sites, is part of a normal start.
         if phase != TRAINING or (waiting and not self._merges):
             return STARTING, waiting
         is_late = now_s - max(self._merged_s, self._excused_s) > self._late_s(status)
         if waiting or is_late:
-            fragments = status.get("fragments", [])
-            whys = [fragment["refused"] for fragment in fragments]
-            whys += [fragment["doing"] for fragment in fragments]
-            late = "sites are training, but nothing is being merged"
-            if any(whys):
-                late += f": {next(filter(None, whys))}"
-            return STOPPED, [*trouble, *(waiting or _plain(late)), *degraded]
-        risen = self._risen_loss(status)
+            return STOPPED, [
+                *trouble,
+                *(waiting or _as_problems(_describe_delay(status))),
+                *degraded,
+            ]
+        risen = self._losses.warning(status)  # always call this, because it also records the losses
         # Show the syncer's own trouble first, and then at most one symptom.
-        symptom = _plain(self._left_behind(now_s, status)) or degraded or _plain(risen)
+        symptom = (
+            _as_problems(self._find_stuck_fragment(now_s, status))
+            or degraded
+            or _as_problems(risen)
+        )
         found = [*trouble, *symptom]
-        return (DEGRADED, found) if found else (HEALTHY, _plain(status["remark"]))
+        return (DEGRADED, found) if found else (HEALTHY, _as_problems(status["remark"]))
 
     def _late_s(self, status: Status) -> float:
         """How long the run may go without a merge."""
         times_s = sorted(
             learner["step_s"] for learner in status["learners"].values() if _is_training(learner)
         )
-        # A round needs K learners, so the slowest of the K fastest sets its length.
+        # A merge needs `quorum` learners, so the slowest of that many fastest ones sets the pace.
         step_s = max(times_s[: self.protocol.quorum], default=0.0)
         return max(SHORTEST_LATE_S, LATE_INTERVALS * status["sync_interval"] * step_s)
 
 
-def _plain(text: str) -> list[problems.Problem]:
+def _describe_delay(status: Status) -> str:
+    """Say that merges are overdue. If possible, add why an upload was refused, or else what an
+    unfinished merge is waiting for.
+    """
+    fragments = status.get("fragments", [])
+    whys = [fragment["refused"] for fragment in fragments]
+    whys += [fragment["doing"] for fragment in fragments]
+    why = next(filter(None, whys), "")
+    text = "sites are training, but nothing is being merged"
+    return f"{text}: {why}" if why else text
+
+
+def _as_problems(text: str) -> list[problems.Problem]:
     """A message as a list of one problem; no problem if the message is empty."""
     return [problems.SameForAll(text)] if text else []
 
 
-def _decoded(encoded: list[str]) -> list[problems.Problem]:
+def _decode_problems(encoded: list[str]) -> list[problems.Problem]:
     return [problem for problem in map(problems.decode, encoded) if problem]
 
 

@@ -63,8 +63,8 @@ class MergedShares:
         for name, learner in learners.items():
             if learner["state"] == AWAY or not learner["step"]:
                 continue
-            life = (name, learner["incarnation"])
-            readings = self._readings[life] = before.get(life, deque())
+            key = (name, learner["incarnation"])
+            readings = self._readings[key] = before.get(key, deque())
             now = _Reading(now_s, learner["step"], learner["tokens"], learner["in_model"])
             self._add(readings, now)
             then = readings[0]

@@ -52,6 +52,7 @@ class FragmentStatus(TypedDict):
     doing: str
     """What the fragment's current round is doing, in words; empty between rounds."""
     refused: Any
+    """Why the last upload for this fragment was refused; empty once there has been a merge."""
 
 
 class LearnerStatus(TypedDict, total=False):
@@ -60,6 +61,7 @@ class LearnerStatus(TypedDict, total=False):
     incarnation: int
     """A number that changes whenever the learner joins anew. Its counts then restart."""
     process: str
+    """Identifies the learner's process. It begins with the process ID."""
     in_place_of: str
     """The name of the site that this learner replaces, if any."""
     state: str
@@ -67,7 +69,9 @@ class LearnerStatus(TypedDict, total=False):
     step: int
     tokens: int
     merged: int
+    """How many of its trained `tokens` were merged or dropped, averaged over the fragments."""
     in_model: int
+    """How many of its `tokens` have really reached the merged model."""
     step_s: float
     figures: Mapping[str, float]
     """The metrics that the training loop reports, such as `loss`, by name."""
@@ -81,6 +85,7 @@ class LearnerStatus(TypedDict, total=False):
     bytes_in: int
     bytes_out: int
     merged_in: int
+    """How many fragments have this learner's work in their newest version."""
     trouble: str
 
 
@@ -101,12 +106,18 @@ class Status(CoreStatus, total=False):
     troubles: dict[str, str]
     """What is wrong with each site that has a problem."""
     missing: list[str]
+    """The sites that the run expects, but that are gone."""
     expected: int
+    """How many sites are connected or missing."""
     participation: float
+    """The share of the live learners that take part in an average merge."""
     tally: dict[str, Any]
+    """The run's counters, such as `merges`. The key is missing until a learner has joined."""
     counts: dict[str, Any]
+    """The counters of this syncer process, such as `bytes_in`. They restart with the process."""
     connections: int
     uploads: dict[str, int]
+    """The memory for uploads that wait to be merged, such as `used_bytes`."""
     merging: str
     merging_why: str
     merges_as_new: bool
@@ -154,9 +165,9 @@ def outcome_in(status: Status) -> Outcome | None:
         return status.get("outcome")
     # A status from Atoll 0.6 has no outcome, so derive it from the merged work.
     merged, length = status.get("merged_steps", 0), status.get("budget_steps", 0)
-    if not length:
+    if not length:  # the run is counted in tokens
         merged, length = status.get("merged", 0), status.get("budget", 0)
-    return "complete" if merged >= ENOUGH * length > 0 else "incomplete"
+    return "complete" if length > 0 and merged >= ENOUGH * length else "incomplete"
 
 
 def training_in_model(status: Status) -> str:

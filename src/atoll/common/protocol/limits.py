@@ -53,6 +53,7 @@ def _are_metrics(value: dict[str, float]) -> bool:
 
 
 _CODE = re.compile(r"[A-Za-z0-9_-]{0,64}")
+"""A short identifier that programs read, such as a reason code. It may be empty."""
 _COUNTS = (
     "incarnation number first_token end_token steps call at_step version ahead tokens lease "
     "step epoch first_sample merged merged_number budget fragment tau base heard versions "
@@ -86,6 +87,9 @@ _LIMITS: dict[str, Limit] = {
     "division": _between(1, LARGEST_FACTOR**2),
     "metrics": _are_metrics,
 }
+"""The check for each field name. A name has the same limit in every message that has it.
+`core/messages.py` and the types that it uses say what the fields mean.
+"""
 CLIPPED = {"why": LONGEST_TEXT, "leaving": LONGEST_TEXT, "busy": 200}
 """Human-readable fields. The sender truncates them to these lengths to avoid a refusal."""
 

@@ -117,12 +117,12 @@ class ModelFiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         labels = _read(self.texts.get("config.json", ""), _Config).id2label or {}
         adapter = _read(self.texts.get("adapter_config.json", ""), _Adapter)
         found = {f"token {token.id}": token.content for token in tokenizer.added_tokens}
-        words = tokenizer.model.vocab
-        if words:
+        vocab = tokenizer.model.vocab
+        if vocab:
             digest = hashlib.sha256()
-            for piece in json.JSONEncoder(sort_keys=True).iterencode(words):
+            for piece in json.JSONEncoder(sort_keys=True).iterencode(vocab):
                 digest.update(piece.encode())  # in pieces, so that other threads can run
-            found["the vocabulary"] = f"{len(words)} tokens, digest {digest.hexdigest()[:16]}"
+            found["the vocabulary"] = f"{len(vocab)} tokens, digest {digest.hexdigest()[:16]}"
         # Without names, transformers calls them LABEL_0 and so on.
         found |= {
             f"label {number}": str(label)
@@ -161,19 +161,26 @@ def _without_code(path: str, text: str) -> str:
             for layer in msgspec.json.decode(text, type=list[_Layer]):
                 if not is_sentence_layer(layer.type) or not _is_folder(layer.path):
                     raise ValueError(f"the layer {layer.type[:80]!r} isn't allowed")
-        plain = json.loads(text)
-        cleaned = _cleaned(plain)
+        parsed = json.loads(text)
+        cleaned = _cleaned(parsed)
         if name in ARGUMENTS and isinstance(cleaned, dict):
-            cleaned = {  # a value without quotation marks has no text anywhere inside it
-                key: value
-                for key, value in cleaned.items()
-                if _KNOWN_TEXT.fullmatch(key) or '"' not in json.dumps(value)
-            }
-        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE in plain:
-            cleaned[BASE] = plain[BASE] if is_hub_name(str(plain[BASE])) else None
-        return text if cleaned == plain else json.dumps(cleaned, indent=2) + "\n"
+            cleaned = _without_unknown_strings(cleaned)
+        if name == "adapter_config.json" and isinstance(cleaned, dict) and BASE in parsed:
+            # `_cleaned` has removed this key as a path, but an adapter needs its base model's name.
+            cleaned[BASE] = parsed[BASE] if is_hub_name(str(parsed[BASE])) else None
+        return text if cleaned == parsed else json.dumps(cleaned, indent=2) + "\n"
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise WireError("malformed", f"{path[:80]!r} is invalid: {error}") from error
+
+
+def _without_unknown_strings(arguments: dict[str, Any]) -> dict[str, Any]:
+    """A constructor's arguments, without those that have a string under an unknown key."""
+    return {
+        key: value
+        for key, value in arguments.items()
+        # If its JSON has no quotation mark, a value has no string anywhere inside it.
+        if _KNOWN_TEXT.fullmatch(key) or '"' not in json.dumps(value)
+    }
 
 
 def _is_folder(name: str) -> bool:
@@ -181,16 +188,16 @@ def _is_folder(name: str) -> bool:
     return not name or _FOLDER.fullmatch(name) is not None
 
 
-def _cleaned(plain: Any) -> Any:
+def _cleaned(parsed: Any) -> Any:
     """A copy of a JSON value without the keys in `CODE` or ending in `PATHS`, at any depth."""
-    if isinstance(plain, dict):
+    if isinstance(parsed, dict):
         return {
             key: _cleaned(value)
-            for key, value in plain.items()
+            for key, value in parsed.items()
             # If the value is a number, the key is a vocabulary word or a label.
             if type(value) is int or not (key in CODE or key.endswith(PATHS))
         }
-    return [_cleaned(item) for item in plain] if isinstance(plain, list) else plain
+    return [_cleaned(item) for item in parsed] if isinstance(parsed, list) else parsed
 
 
 # The parts of the libraries' JSON files that this module reads.
@@ -249,8 +256,8 @@ def model_files_in(body: bytes) -> ModelFiles:
     files = msgspec.structs.replace(files, texts=texts, base=base)
     if not all(map(_is_folder, files.folders.values())):
         raise WireError("malformed", "a tensor of the model is in a folder with an invalid name")
-    places = {(files.folders.get(name), theirs) for name, theirs in files.names.items()}
-    if len(places) < len(files.names):
+    exported_names = {(files.folders.get(name), theirs) for name, theirs in files.names.items()}
+    if len(exported_names) < len(files.names):
         raise WireError("malformed", "two tensors of the model would have the same name")
     bad_names = [name for name in files.texts if _NAME.match(name) is None]
     if bad_names or len(files.texts) > MAX_FILES:

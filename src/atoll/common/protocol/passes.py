@@ -134,7 +134,9 @@ class Pass:
     @property
     def claim(self) -> str:
         """The pass without its seal."""
-        return f"{_terms(self)}.{_WATCH_ONLY}" if self.is_watch_only else _terms(self)
+        return (
+            f"{_signed_fields(self)}.{_WATCH_ONLY}" if self.is_watch_only else _signed_fields(self)
+        )
 
     @property
     def text(self) -> str:
@@ -166,7 +168,7 @@ def issue(
             "and * as a wildcard"
         )
     unsealed = Pass(name, role, int(1000 * time.time()), ends, tokens, learners, "")
-    return replace(unsealed, seal=_seal(secret.reveal(), _LABEL + _terms(unsealed)))
+    return replace(unsealed, seal=_seal(secret.reveal(), _LABEL + _signed_fields(unsealed)))
 
 
 def read_pass(text: str) -> Pass:
@@ -188,7 +190,7 @@ def claimed(claim: str, secret: Secret) -> Pass | None:
     if not _PASS.match(with_dummy_seal):
         return None
     found = read_pass(with_dummy_seal)
-    seal = _seal(secret.reveal(), _LABEL + _terms(found))
+    seal = _seal(secret.reveal(), _LABEL + _signed_fields(found))
     return replace(found, seal=_seal(seal, _WATCH_ONLY) if found.is_watch_only else seal)
 
 
@@ -202,7 +204,7 @@ def presented(header: str, secret: Secret) -> Pass | None:
     return found if found is not None and hmac.compare_digest(found.seal, seal) else None
 
 
-def _terms(pass_: Pass) -> str:
+def _signed_fields(pass_: Pass) -> str:
     """The text that a pass's seal signs: its name, role, issue time and limits."""
     numbers = (pass_.issued_ms, pass_.ends, pass_.tokens, pass_.learners)
     return ".".join(map(str, (pass_.name, pass_.role.name.lower(), *numbers)))

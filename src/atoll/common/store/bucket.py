@@ -54,11 +54,14 @@ class BucketBlobs:
         self._client = cache(partial(_open, address))
         """Returns the client for a given time limit. obstore can't set a limit per request."""
         self._store = self._client(STALL_S)
+        """The client for everything except uploads."""
         self._bytes_per_s: float = FIRST_BYTES_PER_S
+        """A cautious estimate of one upload's speed."""
 
     def create(self, name: str, body: Body) -> bool:
         """Upload a new file, allowing more time on a slow link. False if its name is taken."""
-        data, limit_s = bytes(body), STALL_S
+        data = bytes(body)
+        limit_s = STALL_S
         while limit_s * self._bytes_per_s < len(data):
             limit_s *= MARGIN
         while True:
@@ -67,13 +70,15 @@ class BucketBlobs:
                 return self._put(name, data, limit_s)
             except BucketFailed:
                 has_timed_out = time.monotonic() >= began_s + limit_s
+                # Even the slowest acceptable link would have sent the file by now.
                 is_stalled = len(data) < limit_s * LEAST_BYTES_PER_S
                 if is_stalled or not has_timed_out:
                     raise
-            # Perhaps only the answer was late. If the store is down, this raises.
+            # The time ran out. The file may have arrived anyway, with only the answer being late.
+            # If the store is down, `get` raises, so that we don't retry for ever.
             found = self.get(name, len(data))
             if found is not None:
-                return found == data
+                return found == data  # other content means that another writer took the name
             limit_s *= MARGIN
             self._bytes_per_s = len(data) / limit_s
 
@@ -115,17 +120,22 @@ class BucketBlobs:
             except BaseError as error:
                 if "Error performing" in str(error):  # the request failed, not its content
                     raise
-            # A name with a tab or two slashes fails the whole listing. Guests write two levels
-            # down, such as in `in/site-a`, so list each folder at that level by itself.
-            if "/" in folder:
-                _warn_of_odd_name(f"{self.address}/{folder}")
-                return []
-            level = self._store.list_with_delimiter(folder)
+        # A name with a tab or two slashes has made the whole listing fail. Guests can only write
+        # two levels down, such as in `in/site-a`.
+        if "/" in folder:  # this is the guest's own folder
+            _warn_of_odd_name(f"{self.address}/{folder}")
+            return []
+        return self._names_by_subfolder(folder, after, most)
+
+    def _names_by_subfolder(self, folder: str, after: str, most: int) -> list[str]:
+        """Like `names`, but list each subfolder by itself, so that a bad name hides only one."""
+        with self._errors():
+            children = self._store.list_with_delimiter(folder)
         # "0" is the character after "/", so this keeps the folders that may have later names.
-        below = [prefix for prefix in level["common_prefixes"] if f"{prefix}0" > after]
+        subfolders = [prefix for prefix in children["common_prefixes"] if f"{prefix}0" > after]
         with thread_pool("list", LISTING_THREADS) as pool:
-            lists = pool.map(lambda prefix: self.names(prefix, after, most), below)
-            names = chain((file["path"] for file in level["objects"]), *lists)
+            lists = pool.map(lambda subfolder: self.names(subfolder, after, most), subfolders)
+            names = chain((file["path"] for file in children["objects"]), *lists)
             return sorted(name for name in names if name > after)[:most]
 
     def delete(self, names: Iterable[str]) -> None:

@@ -37,8 +37,11 @@ class FolderBlobs:
     def __init__(self, root: Path, disk: Disk | None = None) -> None:
         self.root = root
         self._disk = disk or Disk()
-        self._token, self._numbers = secrets.token_hex(4), itertools.count()
+        self._token = secrets.token_hex(4)
+        """Keeps this object's temporary names apart from those of other processes."""
+        self._numbers = itertools.count()
         self._known: set[Path] = set()
+        """The folders that this object has already made durable."""
 
     def create(self, name: str, body: Body) -> bool:
         """Write a new file atomically, and flush it to disk. False if its name is taken."""

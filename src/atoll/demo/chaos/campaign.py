@@ -81,7 +81,9 @@ class Campaign:
     links: Links = field(init=False)
     injector: Injector = field(init=False)
     _all_training_s: float = float("inf")
+    """When all learners were first seen training."""
     _status: Status = field(default_factory=Status)
+    """The syncer's last status, to tell a new answer from a repeated one."""
 
     def run(self) -> Generator[Progress, None, None]:
         """Run the campaign, yielding its progress for display. Call `report` afterwards."""
@@ -134,14 +136,15 @@ class Campaign:
     @property
     def is_over(self) -> bool:
         """Whether the storm is over, and all processes have recovered or run out of time."""
-        late_s = self.storm_s - 60 * self.minutes
+        late_s = self.storm_s - 60 * self.minutes  # the time since the storm's end
         if self.begun_s < 0 or late_s < 0:
             return False
-        back = [struck.back_s for struck in self.injector.struck if struck.is_back]
-        all_back = self.injector.is_over and len(back) == len(self.injector.struck)
-        last_s = max(back, default=self.begun_s + 60 * self.minutes)
-        settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
-        return (all_back and settled) or late_s > HEAL_S
+        injected = self.injector.struck
+        recovered_s = [fault.back_s for fault in injected if fault.is_back]
+        have_all_recovered = self.injector.is_over and len(recovered_s) == len(injected)
+        last_s = max(recovered_s, default=self.begun_s + 60 * self.minutes)
+        has_settled = self.now_s >= last_s + SETTLE_ROUNDS * self._round_s + 2.0
+        return (have_all_recovered and has_settled) or late_s > HEAL_S
 
     # ------------------------------------------------------------ helpers
 
@@ -154,12 +157,14 @@ class Campaign:
         """Change a part (the syncer or a site) before it is launched, so that faults can hit it.
 
         Its command runs through `victim.py`. A site connects through its own proxied link, and
-        joins as a guest if a fault will make it lie.
+        joins as a guest (an untrusted site) if a fault will make it falsify its uploads.
         """
         self.orders.mkdir(exist_ok=True)
         victim = obeying(self.orders, part.name)
-        command = shlex.join([*victim, *shlex.split(part.table.command)[len(part.atoll) :]])
-        table = replace(part.table, command=command)
+        # The command begins with the words that start Atoll (`part.atoll`). Replace those.
+        arguments = shlex.split(part.table.command)[len(part.atoll) :]
+        table = replace(part.table, command=shlex.join([*victim, *arguments]))
+        # With `healthy_s` = 0, the command is restarted however often it dies.
         part = msgspec.structs.replace(part, table=table, healthy_s=0.0)
         if part.is_syncer:
             return part
@@ -189,6 +194,7 @@ class Campaign:
         training = [
             member for member in members if member["step"] > 0 and member["state"] == "live"
         ]
+        # A version above 0 shows that the first merge has happened.
         if len(training) == self.file.local.learners and max(versions_in(progress.status)) > 0:
             self._all_training_s = min(self._all_training_s, self.now_s)
         if self.now_s >= self._all_training_s + WARM_ROUNDS * self._round_s:

@@ -167,6 +167,7 @@ def _draw_storm(storm: StormSettings, file: FaultFile, learners: Sequence[str]) 
         spares = storm.spares if kind.group == "kill" else ()
         targets = {name: time_s for name, time_s in free_s.items() if name not in spares}
         who = _target(kind, targets, at_s, rng)
+        # Wait until the target has rested, but still end within the storm.
         at_s = min(max(at_s, free_s[who]), length_s - for_s)
         free_s[who] = at_s + for_s + storm.rest_s
         faults.append(TimedFault(round(at_s, 1), kind.name, who, for_s))

@@ -102,27 +102,37 @@ class Direction:
         return wait_s
 
 
+@dataclass(eq=False, slots=True)
+class _ProxiedConnection:
+    """The proxy's two sockets for one connection."""
+
+    learner_end: asyncio.StreamWriter
+    syncer_end: asyncio.StreamWriter
+    is_half_open: bool = False
+    """Whether only the syncer's end was broken. From then on, nothing is forwarded."""
+
+
 class ProxiedLink:
     """A learner's link to the syncer at `port`."""
 
     def __init__(self, port: int, number: int) -> None:
         self.up, self.down = Direction(Shape(), 2 * number), Direction(Shape(), 2 * number + 1)
         self._port = port
-        self._connections: list[list[asyncio.StreamWriter]] = []
-        """For each connection: the learner's end, and the syncer's end unless it is half-open."""
+        self._connections: list[_ProxiedConnection] = []
 
     def reset(self) -> None:
         """Break all current connections. Both ends notice."""
-        for ends in self._connections:
-            for end in ends:
-                _break(end)
+        for connection in self._connections:
+            _break(connection.learner_end)
+            if not connection.is_half_open:
+                _break(connection.syncer_end)
 
     def half_open(self) -> None:
         """Break only the syncer's end of each connection. The learner doesn't notice."""
-        for ends in self._connections:
-            for end in ends[1:]:
-                _break(end)
-            del ends[1:]
+        for connection in self._connections:
+            if not connection.is_half_open:
+                _break(connection.syncer_end)
+                connection.is_half_open = True
 
     async def connect(
         self, reader: asyncio.StreamReader, learner_end: asyncio.StreamWriter
@@ -135,16 +145,16 @@ class ProxiedLink:
         except OSError:
             _break(learner_end)
             return
-        ends = [learner_end, syncer_end]
-        self._connections.append(ends)
+        connection = _ProxiedConnection(learner_end, syncer_end)
+        self._connections.append(connection)
 
         async def pump_answers() -> None:
-            await _pump(answers, learner_end, self.down, ends)
-            if len(ends) == 2:  # otherwise it is half-open, and the learner mustn't notice
+            await _pump(answers, learner_end, self.down, connection)
+            if not connection.is_half_open:  # otherwise the learner mustn't notice
                 asyncio.get_running_loop().call_later(LINGER_S, learner_end.close)
 
-        await asyncio.gather(_pump(reader, syncer_end, self.up, ends), pump_answers())
-        self._connections.remove(ends)
+        await asyncio.gather(_pump(reader, syncer_end, self.up, connection), pump_answers())
+        self._connections.remove(connection)
         learner_end.close()
         syncer_end.close()
 
@@ -153,18 +163,18 @@ async def _pump(
     source: asyncio.StreamReader,
     target: asyncio.StreamWriter,
     direction: Direction,
-    ends: list[asyncio.StreamWriter],
+    connection: _ProxiedConnection,
 ) -> None:
     """Forward bytes in one direction until the source ends, then forward the end of stream."""
     with suppress(OSError):
         while data := await source.read(direction.chunk_bytes()):
             await direction.is_open.wait()
             await asyncio.sleep(direction.wait_s(len(data), time.monotonic()))
-            if len(ends) == 2:
+            if not connection.is_half_open:
                 target.write(data)
                 await target.drain()
     await direction.is_open.wait()
-    if len(ends) == 2:
+    if not connection.is_half_open:
         with suppress(OSError):
             target.write_eof()
 

@@ -86,7 +86,8 @@ def load_sources(settings: DataSettings, context: int) -> Sources:
     """Read the data, and cut it into windows of `context` + 1 tokens."""
     parts = _split(_stdlib(), settings)
     name = f"standard library of Python {platform.python_version()}"
-    size, digest = sum(map(len, parts)) / 1e6, hashlib.sha256(b"".join(parts)).hexdigest()[:8]
+    size = sum(map(len, parts)) / 1e6
+    digest = hashlib.sha256(b"".join(parts)).hexdigest()[:8]
     name += f" ({size:.2f} MB, sha256 {digest})"
     train, held_out = (np.frombuffer(part, np.uint8) for part in parts)
     return Sources(
@@ -132,15 +133,17 @@ def _split(documents: Iterable[tuple[bytes, bytes]], settings: DataSettings) -> 
     """
     limit = int(settings.max_megabytes * 1e6)
     held_out_limit = int(limit * HELD_OUT_SHARE)
-    limits = (limit - held_out_limit, held_out_limit)
-    parts = (bytearray(), bytearray())
+    train_limit = limit - held_out_limit
+    train, held_out = bytearray(), bytearray()
     for key, content in documents:
-        side = int(_fraction(key) < HELD_OUT_SHARE)  # 0: training, 1: held out
-        if len(parts[side]) < limits[side]:
-            parts[side].extend(content + _DOCUMENT_END)
-        elif len(parts[1 - side]) >= limits[1 - side]:
+        if len(train) >= train_limit and len(held_out) >= held_out_limit:
             break
-    return bytes(parts[0][: limits[0]]), bytes(parts[1][: limits[1]])
+        if _fraction(key) < HELD_OUT_SHARE:
+            if len(held_out) < held_out_limit:
+                held_out += content + _DOCUMENT_END
+        elif len(train) < train_limit:
+            train += content + _DOCUMENT_END
+    return bytes(train[:train_limit]), bytes(held_out[:held_out_limit])
 
 
 def _fraction(key: bytes) -> float:

@@ -4,6 +4,11 @@ The syncer adds its status about once a second, outside its control thread. `His
 status into a `Point` for the charts, and compares it with the previous status to find events, such
 as a site that has joined or was lost.
 
+A *learner* is a site's training process. It is *live* while it takes steps, *busy* while it is
+connected but takes none, and *away* once it is unreachable. Its *incarnation* changes whenever it
+joins anew, and its counters then restart at 0. A learner that goes away or restarts is *lost*,
+until its work is merged again and it has *healed*.
+
 The history's size is bounded: the last few minutes are kept in full, and older points are thinned
 out. The history is saved next to the run's log, so a restarted syncer can add to it, and a finished
 run's dashboard needs no syncer.
@@ -35,6 +40,8 @@ LONGEST_GAP_S = 60.0
 the run was paused on purpose."""
 BRIEF_S = 5.0
 """If merging resumes within this time, no event is recorded for the stop."""
+TICK_S = 0.001
+"""Times must increase strictly, because the dashboard asks for everything after a given time."""
 MAX_EVENTS = 1000
 MAX_CHANGES = 5000
 MAX_CURVES = 12
@@ -74,7 +81,7 @@ class Point(NamedTuple):
     merged_s: float = 0.0
     """Learner time spent on steps that were merged. Divided by `asked_s`, this is the goodput."""
     asked_s: float = 0.0
-    """The total time of all learners."""
+    """The time that all learners together could have spent on training."""
     learners_merged: int = 0
     """How many learners were in a merge, out of `learners_live`. Both are sums over all rounds."""
     learners_live: int = 0
@@ -100,6 +107,16 @@ class Event(NamedTuple):
     text: str
 
 
+class _Totals(NamedTuple):
+    """The counters in a status from which `Point` has running totals."""
+
+    merged_tokens: int
+    learners_merged: int
+    learners_live: int
+    bytes_in: int
+    bytes_out: int
+
+
 class Activity(NamedTuple):
     """A learner changed to the activity `doing` at time `at`."""
 
@@ -116,6 +133,7 @@ class Lost(NamedTuple):
     incarnation: int
     tokens: int
     merged: int
+    """How many of the `tokens` that it had trained were merged."""
     token_s: float
     """The learner's time per token, in seconds."""
     is_told: bool
@@ -152,17 +170,21 @@ class History:
         self.past = load_history(blobs)
         self._blobs = blobs
         self._wall_s = max(time.time(), self.past.at) - time.monotonic()
+        """Add this to the monotonic clock to get seconds since 1970."""
         self._saved_at = self.past.at
-        self._totals: tuple[int, ...] = ()
+        self._totals: _Totals | None = None
         """The running totals in the previous status, to compute how much each has grown."""
         self._token_s = 0.0
         """A learner's seconds per token, averaged over the most recently merged tokens."""
         self.held_out = self.past.points[-1].held_out if self.past.points else None
+        """The merged model's latest held-out loss. The syncer sets it when one is reported."""
         self._expected: set[str] = set()
         """The sites that will report when they have evaluated the final model."""
         learners = self.past.status.get("learners", {})
-        self._state = self.past.status.get("health", {}).get("state", "")
+        self._health_state = self.past.status.get("health", {}).get("state", "")
+        """The run's health, as of its last event."""
         self._doing = {name: doing_of(learner) for name, learner in learners.items()}
+        """Each learner's latest activity (`doing_of`)."""
 
     def expect(self, site: str) -> None:
         """Note that this site will call `finish` after the run."""
@@ -174,8 +196,9 @@ class History:
         self._expected.discard(site)
         last = self.past.points[-1] if self.past.points else Point(0.0)
         if held_out is not None and site in last.sites:
-            sites = last.sites | {site: (last.sites[site][0], held_out)}
-            self.past.points.append(last._replace(at=self.past.at + 0.001, sites=sites))
+            training_loss, _ = last.sites[site]
+            sites = last.sites | {site: (training_loss, held_out)}
+            self.past.points.append(last._replace(at=self.past.at + TICK_S, sites=sites))
 
     @property
     def expects_more(self) -> bool:
@@ -194,24 +217,23 @@ class History:
     def add(self, status: Status) -> None:
         """Add a new status."""
         past = self.past
-        now = round(max(self._wall_s + time.monotonic(), past.at + 0.001), 3)
-        is_over = is_at_rest(past.status)
-        if is_over and not is_at_rest(status):
-            # The run continues, initially without learners.
-            is_over, self._doing = False, {}
-        if status["phase"] == ENDED:  # learners that leave now aren't lost
-            status = status | {"learners": at_the_end(past.status.get("learners", {}))}
-        elif is_at_rest(status):
-            status = status | {"learners": {}}
-        else:
-            status = status | {"learners": with_missing(past.status, status)}
+        now = round(max(self._wall_s + time.monotonic(), past.at + TICK_S), 3)
+        # A run is *at rest* once it has ended or is suspended. Only its first such status gets a
+        # point, so that the charts end there.
+        was_at_rest = is_at_rest(past.status)
+        stays_at_rest = was_at_rest and is_at_rest(status)
+        if was_at_rest and not stays_at_rest:
+            self._doing = {}  # the run continues, initially without learners
+        status = status | {"learners": _learners_to_show(past.status, status)}
+        # The epoch counts the starts of the syncer.
         is_restarted = status["epoch"] != past.status.get("epoch", status["epoch"])
         if is_restarted:
             text = f"the syncer restarted after {now - past.at:.0f} s"
             self._add_event(now, "restarted", "", text)
-        if "tally" in status and not is_over:  # a learner has joined
+        has_begun = "tally" in status  # this key appears once the first learner has joined
+        if has_begun and not stays_at_rest:
             self._note_learners(now, status["learners"], is_restarted)
-            past.points.append(self._point(now, status))
+            past.points.append(self._next_point(now, status))
         elif past.points and past.points[-1].held_out != self.held_out:  # measured after the end
             past.points.append(past.points[-1]._replace(at=now, held_out=self.held_out))
         self._note_health(now, status)
@@ -248,13 +270,13 @@ class History:
         lost = {*self.past.lost, *away}
         if state == "degraded" and lost and {*status["troubles"]} <= lost:
             # The lost learners already have their own events. Add one only if merging has resumed.
-            if self._state != "stopped":
+            if self._health_state != "stopped":
                 return
             state, text = "healthy", "merging again"
         if state == "stopped" and health["for_s"] < BRIEF_S:
             return  # for example, all learners take a long step together
-        if state != self._state:
-            self._state = state
+        if state != self._health_state:
+            self._health_state = state
             self._add_event(now, state, "", text)
 
     def _note_learners(
@@ -266,49 +288,67 @@ class History:
         so there is no event for it. What they did while there was no syncer is unknown.
         """
         if is_restarted:
-            silent_at = round(self.past.at + 0.001, 3)
+            silent_at = round(self.past.at + TICK_S, 3)
             self.past.changes += [Activity(silent_at, name, GONE) for name in self._doing]
         before = self.past.status.get("learners", {})
         for name in sorted({*self._doing, *learners}):
-            learner, was = learners.get(name), self._doing.get(name, GONE)
+            learner = learners.get(name)
+            was_doing = self._doing.get(name, GONE)
             doing = GONE if learner is None else doing_of(learner)
-            if doing != was or is_restarted:
+            if doing != was_doing or is_restarted:
                 self._doing[name] = doing
                 self.past.changes.append(Activity(now, name, doing))
             if learner is None:
-                del self._doing[name]
-                self.past.lost.pop(name, None)
-                self.past.contributed.pop(name, None)
-                self._add_event(now, "left", name, "left")
+                self._note_left(now, name)
                 continue
-            known = before.get(name, {})
-            self._count_bytes(name, known, learner)
-            is_new_life = learner["incarnation"] != known.get("incarnation")
-            if was == GONE:
+            previous = before.get(name, {})
+            self._count_bytes(name, previous, learner)
+            if was_doing == GONE:
                 self._add_event(now, "joined", name, "joined")
-            elif was != AWAY and (doing == AWAY or is_new_life):
-                self._note_lost(now, name, known, was == BUSY, is_restarted)
+            elif was_doing != AWAY and (doing == AWAY or _has_rejoined(previous, learner)):
+                # A quick restart can fall between two statuses, so that it is never seen away.
+                self._note_lost(
+                    now, name, previous, was_busy=was_doing == BUSY, is_restarted=is_restarted
+                )
             replaced = learner["in_place_of"]
-            if replaced and replaced != known.get("in_place_of"):
+            if replaced and replaced != previous.get("in_place_of"):
                 self._add_event(now, "joined", name, f"replaces {replaced}")
-            if doing != AWAY and learner["merged"] > (0 if is_new_life else known["merged"]):
-                self.past.contributed[name] = now
-                lost = self.past.lost.pop(name, None)
-                if lost and (lost.is_told or lost.incarnation != learner["incarnation"]):
-                    self._add_event(now, "healed", name, _healed(lost, learner, now))
+            if doing != AWAY and _newly_merged_tokens(previous, learner) > 0:
+                self._note_merged(now, name, learner)
+
+    def _note_left(self, now: float, name: str) -> None:
+        """Forget a learner that the status no longer lists, not even as missing."""
+        del self._doing[name]
+        self.past.lost.pop(name, None)
+        self.past.contributed.pop(name, None)
+        self._add_event(now, "left", name, "left")
+
+    def _note_merged(self, now: float, name: str, learner: LearnerStatus) -> None:
+        """Record that new work of a learner was merged. If the learner was lost, it has healed."""
+        self.past.contributed[name] = now
+        lost = self.past.lost.pop(name, None)
+        if lost is None:
+            return
+        # A learner that has only reconnected to a restarted syncer needs no event.
+        if lost.is_told or lost.incarnation != learner["incarnation"]:
+            self._add_event(now, "healed", name, _describe_healing(lost, learner, now))
 
     def _note_lost(
-        self, now: float, name: str, known: LearnerStatus, was_busy: bool, is_restarted: bool
+        self, now: float, name: str, previous: LearnerStatus, was_busy: bool, is_restarted: bool
     ) -> None:
-        """Record that a learner is away or has restarted. `known` is its previous status."""
+        """Record that a learner is away or has restarted. `previous` is its previous status."""
         if is_restarted:  # no event: the learner may only have lost its connection
-            self.past.lost.setdefault(name, lost_of(known, self.past.at, is_told=False))
+            self.past.lost.setdefault(name, lost_of(previous, self.past.at, is_told=False))
             return
         at = now
         if was_busy:  # it had stopped taking steps before the syncer noticed
-            pauses = (change.at for change in self.past.changes if change[1:] == (name, BUSY))
+            pauses = (
+                change.at
+                for change in self.past.changes
+                if change.learner == name and change.doing == BUSY
+            )
             at = max(pauses, default=now)
-        self.past.lost.setdefault(name, lost_of(known, at, is_told=True))
+        self.past.lost.setdefault(name, lost_of(previous, at, is_told=True))
         silent = f" {now - at:.0f} s after its last step" if now >= at + 1 else ""
         self._add_event(now, "lost", name, f"was lost{silent}")
 
@@ -321,19 +361,11 @@ class History:
 
     # ------------------------------------------------------------ points
 
-    def _point(self, now: float, status: Status) -> Point:
+    def _next_point(self, now: float, status: Status) -> Point:
         """Compute the next point for the charts from a status."""
         last = self.past.points[-1] if self.past.points else Point(now)
         learners = status["learners"].values()
-        live = [
-            learner
-            for learner in learners
-            if learner["state"] in (LIVE, FINISHED) and learner["step"]
-        ]
-        metrics: dict[str, list[float]] = {}
-        for learner in live:
-            for name, value in learner["figures"].items():
-                metrics.setdefault(name, []).append(value)
+        metrics = _metrics_of_active_learners(status)
         losses = metrics.pop("loss", [])
         sites = {}
         if len(learners) <= MAX_CURVES:
@@ -342,15 +374,9 @@ class History:
                 held_out_key = next((key for key in HELD_OUT if key in own), "")
                 sites[name] = (own.get("loss"), own.get(held_out_key))
                 metrics.pop(held_out_key, None)  # it has a chart of its own
-        tally, counts = status["tally"], status["counts"]
-        saved = (status["merged"], tally["learners_merged"], tally["learners_live"])
-        totals = (*saved, counts["bytes_in"], counts["bytes_out"])
-        before = self._totals or (*saved, 0, 0)  # a new syncer counts bytes from 0
-        self._totals = totals
-        tokens, learners_merged, learners_live, bytes_in, bytes_out = (
-            max(0, to - since) for since, to in zip(before, totals, strict=True)
-        )
+        added = self._advance_totals(status)
         self._token_s = merged_token_s(self.past.status, status) or self._token_s
+        # Goodput is the time spent on merged steps, out of all learners' time since the first step.
         asked_s = len(learners) * min(LONGEST_GAP_S, now - last.at) if status["trained"] else 0.0
         return Point(
             at=now,
@@ -360,18 +386,62 @@ class History:
             lowest=min(losses, default=None),
             highest=max(losses, default=None),
             held_out=self.held_out,
-            merged_s=last.merged_s + tokens * self._token_s,
+            merged_s=last.merged_s + added.merged_tokens * self._token_s,
             asked_s=last.asked_s + asked_s,
-            learners_merged=last.learners_merged + learners_merged,
-            learners_live=last.learners_live + learners_live,
-            bytes_in=last.bytes_in + bytes_in,
-            bytes_out=last.bytes_out + bytes_out,
-            waited_s=tally["waited_s"],
-            grace_s=tally["grace_s"],
+            learners_merged=last.learners_merged + added.learners_merged,
+            learners_live=last.learners_live + added.learners_live,
+            bytes_in=last.bytes_in + added.bytes_in,
+            bytes_out=last.bytes_out + added.bytes_out,
+            waited_s=status["tally"]["waited_s"],
+            grace_s=status["tally"]["grace_s"],
             shown={name: median(values) for name, values in sorted(metrics.items())},
             steps=status.get("merged_steps", 0),
             sites=sites,
         )
+
+    def _advance_totals(self, status: Status) -> _Totals:
+        """Remember the counters in a status, and return how much each has grown since the last."""
+        totals = _Totals(
+            merged_tokens=status["merged"],
+            learners_merged=status["tally"]["learners_merged"],
+            learners_live=status["tally"]["learners_live"],
+            bytes_in=status["counts"]["bytes_in"],
+            bytes_out=status["counts"]["bytes_out"],
+        )
+        # A new syncer counts bytes from 0, but restores the other counters from the log.
+        before = self._totals or totals._replace(bytes_in=0, bytes_out=0)
+        self._totals = totals
+        return _Totals(*(max(0, new - old) for old, new in zip(before, totals, strict=True)))
+
+
+def _metrics_of_active_learners(status: Status) -> dict[str, list[float]]:
+    """For each metric, its latest value at every live or finished learner that has trained."""
+    metrics: dict[str, list[float]] = {}
+    for learner in status["learners"].values():
+        if learner["state"] in (LIVE, FINISHED) and learner["step"]:
+            for name, value in learner["figures"].items():
+                metrics.setdefault(name, []).append(value)
+    return metrics
+
+
+def _has_rejoined(previous: LearnerStatus, learner: LearnerStatus) -> bool:
+    """Whether a learner has joined anew since its `previous` status, which may be empty."""
+    return learner["incarnation"] != previous.get("incarnation")
+
+
+def _newly_merged_tokens(previous: LearnerStatus, learner: LearnerStatus) -> int:
+    """How many of a learner's tokens were merged since its `previous` status."""
+    merged_before = 0 if _has_rejoined(previous, learner) else previous["merged"]
+    return max(0, learner["merged"] - merged_before)
+
+
+def _learners_to_show(before: Status, now: Status) -> dict[str, LearnerStatus]:
+    """The learners that the dashboard lists for the status `now`, which follows `before`."""
+    if now["phase"] == ENDED:  # learners that leave now aren't lost, so keep the previous list
+        return at_the_end(before.get("learners", {}))
+    if is_at_rest(now):  # suspended
+        return {}
+    return with_missing(before, now)
 
 
 def _growth(before: int, now: int) -> int:
@@ -407,35 +477,36 @@ def merged_token_s(before: Status, now: Status) -> float:
     """Seconds per token, averaged over the tokens merged between two statuses; 0 if none."""
     tokens, seconds = 0, 0.0
     for name, learner in now["learners"].items():
-        known = before.get("learners", {}).get(name, {})
-        is_new_life = learner["incarnation"] != known.get("incarnation")
-        risen = max(0, learner["merged"] - (0 if is_new_life else known["merged"]))
-        tokens += risen
-        seconds += risen * token_s_of(learner)
+        previous = before.get("learners", {}).get(name, {})
+        new_tokens = _newly_merged_tokens(previous, learner)
+        tokens += new_tokens
+        seconds += new_tokens * token_s_of(learner)
     return seconds / max(1, tokens)
 
 
 def with_missing(before: Status, now: Status) -> dict[str, LearnerStatus]:
     """The learners in a status, plus the last known state of those that it lists as missing."""
-    known = before.get("learners", {})
+    previous = before.get("learners", {})
     learners = now.get("learners", {})
-    gone = [name for name in now.get("missing", ()) if name in known and name not in learners]
+    gone = [name for name in now.get("missing", ()) if name in previous and name not in learners]
     away: LearnerStatus = {"state": AWAY, "connected": False}
-    return {name: known[name] | away for name in gone} | learners
+    return {name: previous[name] | away for name in gone} | learners
 
 
-def _healed(lost: Lost, learner: LearnerStatus, now: float) -> str:
+def _describe_healing(lost: Lost, learner: LearnerStatus, now: float) -> str:
     """Describe how long it took until a lost learner was merged again, and what the outage cost.
 
     The cost is the training time lost: the time without steps, plus any unmerged work that died
     with the process. It doesn't include work that arrives too late to be merged.
     """
-    is_new_life = learner["incarnation"] != lost.incarnation
-    tokens: int = learner["tokens"] + (lost.merged if is_new_life else 0)
-    cost_s = round(now - lost.at - (tokens - lost.tokens) * lost.token_s)
+    has_restarted = learner["incarnation"] != lost.incarnation
+    # After a restart, only the merged tokens of the old process are left.
+    kept_tokens: int = learner["tokens"] + (lost.merged if has_restarted else 0)
+    useful_s = (kept_tokens - lost.tokens) * lost.token_s  # negative if more was lost than trained
+    cost_s = round(now - lost.at - useful_s)
     if lost.tokens == 0:
         how = "it hadn't taken a step before"
-    elif is_new_life:
+    elif has_restarted:
         how = f"restarted, which cost it {cost_s} s" if cost_s > 0 else "restarted"
     else:
         how = f"it took no steps for {cost_s} s" if cost_s > 0 else "it kept training"

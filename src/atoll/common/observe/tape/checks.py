@@ -8,6 +8,12 @@ resulting effects and state. The simulator calls it live, and `atoll verify` cal
 Tapes have no common clock, so `atoll verify` replays all of the syncer's tapes first, then the
 learners'. This means that checks must not depend on how the syncer's events interleave with a
 learner's.
+
+The model is split into *fragments*. A learner uploads *pseudo-gradients*: the change that a range
+of its tokens has made to one fragment. The syncer's core *orders* a merge of several of these
+(`fx.Merge`), and the fragment's next version counts once it is on disk (`ev.Merged`). `fx` has the
+cores' effects (decisions), `ev` their events, and `msg` the messages between them. A *party* is the
+syncer or a learner.
 """
 
 from __future__ import annotations
@@ -40,7 +46,7 @@ MAY_BE_MERGED = ("died", "left", "replaced")
 pseudo-gradient was merged.
 """
 
-Place = tuple[PseudoGradientId, int]
+UploadKey = tuple[PseudoGradientId, int]
 """Identifies a pseudo-gradient: its ID, and its fragment's number."""
 
 
@@ -58,45 +64,51 @@ class Checks:
     versions: dict[int, int] = field(default_factory=dict)
     """The newest version of each fragment that is on disk."""
     num_merges: int = 0
-    merged_in: dict[Place, int] = field(default_factory=dict)
+    merged_in: dict[UploadKey, int] = field(default_factory=dict)
     """The version that a pseudo-gradient went into."""
     merged_up_to: dict[tuple[str, int, int], int] = field(default_factory=dict)
     """The last merged token, by learner, incarnation (one stay in the run) and fragment."""
-    _dropped: dict[Place, str] = field(default_factory=dict)
-    _pseudo_gradients: dict[Place, PseudoGradient] = field(default_factory=dict)
+    _dropped: dict[UploadKey, str] = field(default_factory=dict)
+    """The pseudo-gradients that their learners believe weren't merged, each with a reason code."""
+    _pseudo_gradients: dict[UploadKey, PseudoGradient] = field(default_factory=dict)
+    """The first description of each pseudo-gradient, from either side."""
     _digests: dict[tuple[int, int], str] = field(default_factory=dict)
+    """The first digest that was seen, by fragment and version."""
     _orders: dict[tuple[int, int], fx.Merge] = field(default_factory=dict)
+    """The merges that are ordered but not on disk yet, by fragment and version."""
     _epochs: dict[str, int] = field(default_factory=dict)
+    """Each party's last epoch: a number that counts its restarts."""
 
     def begin(self, state: SyncerState) -> None:
         """Start with the syncer's state before its first recorded event."""
         for fragment in state.fragments:
-            self._found(fragment)
+            self._accept_version(fragment)
 
     def handle(self, party: str, core: Any, event: object, effects: list[fx.Effect]) -> None:
         """Check one event and its effects. `core` is None if its state isn't known."""
         match event:
             case ev.InitialStored() if event.fragment not in self.versions:
-                self._saved(event.fragment, 0, event.digest)
+                self._on_saved(event.fragment, 0, event.digest)
             case ev.Merged():
-                self._saved(event.fragment, event.version, event.digest)
+                self._on_saved(event.fragment, event.version, event.digest)
             case ev.MergeRecovered():
-                self._recovered(event)
+                self._on_recovered(event)
             case ev.Restarted():
-                self._restarted(party, event.epoch, core)
+                self._check_restart(party, event.epoch, core)
             case msg.News():
-                self._announced(party, event)
+                self._check_news(party, event)
+        # A learner that quits forgets all its pseudo-gradients, without knowing their fate.
         is_over = any(isinstance(effect, fx.Over) for effect in effects)
         for effect in effects:
             match effect:
                 case fx.Merge():
-                    self._ordered(effect)
+                    self._check_order(effect)
                 case fx.Upload():
-                    self._described(effect.pseudo_gradient)
+                    self._check_description(effect.pseudo_gradient)
                 case fx.Send():
-                    self._announced(party, effect.message)
+                    self._check_news(party, effect.message)
                 case fx.Forget() if not is_over:
-                    self._forgotten(effect)
+                    self._check_fate(effect)
 
     def _check(self, rule: str, holds: bool, text: str) -> None:
         self.num_checked[rule] += 1
@@ -105,38 +117,40 @@ class Checks:
 
     # ------------------------------------------------------------ versions
 
-    def _saved(self, fragment: int, version: int, digest: str) -> None:
+    def _on_saved(self, fragment: int, version: int, digest: str) -> None:
         """Note that a version is on disk, so that its pseudo-gradients now count as merged."""
         before = self.versions.get(fragment, -1)
         text = f"fragment {fragment} went from version {before} to {version}"
         self._check("versions_rise_by_one", version == before + 1, text)
         self.versions[fragment] = max(before, version)
         self.num_merges += 1
-        self._digest(fragment, version, digest)
+        self._check_digest(fragment, version, digest)
         order = self._orders.pop((fragment, version), None)
         if order is not None:
             for term in order.terms:
-                self._merged(term.pseudo_gradient, version)
+                self._check_merged_once(term.pseudo_gradient, version)
 
-    def _recovered(self, event: ev.MergeRecovered) -> None:
+    def _on_recovered(self, event: ev.MergeRecovered) -> None:
         """Note a merge that was read back from the log. A killed syncer may not have it on tape."""
         merge = event.merge
         fragment, version = merge.fragment, merge.version
         known = self.versions.get(fragment, -1)
-        if version > known + 1:
+        if version > known + 1:  # the merges in between are on no tape
             self.has_gaps = True
             self.versions[fragment] = version - 1
         if self._orders.get((fragment, version), merge) != merge:
             del self._orders[fragment, version]  # superseded by an attempt that isn't on tape
         if version > known:
-            self._saved(fragment, version, event.digest)
-        self._digest(fragment, version, event.digest)
+            self._on_saved(fragment, version, event.digest)
+        self._check_digest(fragment, version, event.digest)
         for pseudo_gradient in (term.pseudo_gradient for term in merge.terms):
             self.merged_in.setdefault((pseudo_gradient.id, fragment), version)
-            life = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation, fragment)
-            self.merged_up_to[life] = max(pseudo_gradient.end_token, self.merged_up_to.get(life, 0))
+            sender = (pseudo_gradient.id.learner, pseudo_gradient.id.incarnation, fragment)
+            self.merged_up_to[sender] = max(
+                pseudo_gradient.end_token, self.merged_up_to.get(sender, 0)
+            )
 
-    def _restarted(self, party: str, epoch: int, core: Any) -> None:
+    def _check_restart(self, party: str, epoch: int, core: Any) -> None:
         """Check that a restart has raised the syncer's epoch, and hasn't lost a saved version."""
         before = self._epochs.get(party, 0)
         self._check("epochs_rise", epoch > before, f"{party}: epoch {epoch} after {before}")
@@ -150,16 +164,16 @@ class Checks:
                 f"but {known} was on disk"
             )
             self._check("versions_rise_by_one", fragment.version >= known, text)
-            self._found(fragment)
+            self._accept_version(fragment)
 
-    def _found(self, fragment: Fragment) -> None:
+    def _accept_version(self, fragment: Fragment) -> None:
         """Accept a version from the syncer's state, even if its merge isn't on tape."""
         if fragment.version > self.versions.get(fragment.number, -1):
             self.has_gaps = True
             self.versions[fragment.number] = fragment.version
-            self._digest(fragment.number, fragment.version, fragment.digest)
+            self._check_digest(fragment.number, fragment.version, fragment.digest)
 
-    def _announced(self, party: str, news: msg.News) -> None:
+    def _check_news(self, party: str, news: msg.News) -> None:
         """Check the versions in news that the syncer sent or a learner received."""
         for fragment in news.fragments:
             number, version = fragment.fragment, fragment.version
@@ -167,9 +181,9 @@ class Checks:
             text = f"{party}: version {version} of fragment {number} was announced, "
             text += f"but only {saved} was on disk"
             self._check("durable_before_visible", version <= saved or self.has_gaps, text)
-            self._digest(number, version, fragment.digest)
+            self._check_digest(number, version, fragment.digest)
 
-    def _digest(self, fragment: int, version: int, digest: str) -> None:
+    def _check_digest(self, fragment: int, version: int, digest: str) -> None:
         """Check that a version has the same digest wherever it is mentioned."""
         known = self._digests.setdefault((fragment, version), digest)
         text = f"version {version} of fragment {fragment} has two digests: {known} and {digest}"
@@ -177,32 +191,36 @@ class Checks:
 
     # ------------------------------------------------------------ pseudo-gradients
 
-    def _ordered(self, order: fx.Merge) -> None:
+    def _check_order(self, order: fx.Merge) -> None:
         """Check a merge that the syncer has decided on, and remember it until it is saved."""
         self._orders[order.fragment, order.version] = order
+        # K, the quorum, is the fewest pseudo-gradients in a merge. "degrade" allows just one.
         quorum = 1 if self.settings.on_quorum_loss == "degrade" else self.settings.quorum
         text = f"version {order.version} of fragment {order.fragment} was merged from "
         text += f"{len(order.terms)} pseudo-gradients, but K is {quorum}"
         self._check("every_merge_had_its_quorum", len(order.terms) >= quorum, text)
         for term in order.terms:
-            self._described(term.pseudo_gradient)
+            self._check_description(term.pseudo_gradient)
 
-    def _merged(self, pseudo_gradient: PseudoGradient, version: int) -> None:
+    def _check_merged_once(self, pseudo_gradient: PseudoGradient, version: int) -> None:
         """Check that a merged pseudo-gradient wasn't merged or dropped before, even in part."""
         id, fragment = pseudo_gradient.id, pseudo_gradient.fragment
         first = pseudo_gradient.first_token
-        place, life = (id, fragment), (id.learner, id.incarnation, fragment)
-        known, end = self.merged_in.setdefault(place, version), self.merged_up_to.get(life, 0)
+        key = (id, fragment)
+        sender = (id.learner, id.incarnation, fragment)
+        known = self.merged_in.setdefault(key, version)  # the first version that it went into
+        end = self.merged_up_to.get(sender, 0)
         text = f"{id} is in versions {known} and {version} of fragment {fragment}"
         self._check("counted_once", known == version, text)
         text = f"{id} starts at token {first}, but fragment {fragment} already "
         text += f"has all tokens up to {end}"
+        # If the check above has failed, don't report the same mistake again.
         self._check("counted_once", known != version or first >= end, text)
-        self.merged_up_to[life] = max(end, pseudo_gradient.end_token)
-        code = self._dropped.get(place, "")
+        self.merged_up_to[sender] = max(end, pseudo_gradient.end_token)
+        code = self._dropped.get(key, "")
         self._check("both_sides_agree", not code, f"{id} is merged, but was dropped as {code}")
 
-    def _described(self, pseudo_gradient: PseudoGradient) -> None:
+    def _check_description(self, pseudo_gradient: PseudoGradient) -> None:
         """Check that the learner and the syncer describe a pseudo-gradient in the same way."""
         known = self._pseudo_gradients.setdefault(
             (pseudo_gradient.id, pseudo_gradient.fragment), pseudo_gradient
@@ -210,29 +228,36 @@ class Checks:
         text = f"{pseudo_gradient.id} was described as {known}, and as {pseudo_gradient}"
         self._check("both_sides_agree", known == pseudo_gradient, text)
 
-    def _forgotten(self, forget: fx.Forget) -> None:
+    def _check_fate(self, forget: fx.Forget) -> None:
         """Check that a learner's belief about a pseudo-gradient, merged or dropped, is true."""
-        place, code = (forget.id, forget.fragment), forget.reason.code
-        version = self.merged_in.get(place)
+        key, code = (forget.id, forget.fragment), forget.reason.code
+        version = self.merged_in.get(key)
         if code == "merged":
             text = f"a learner was told that {forget.id} was merged, but no version has it"
             self._check("both_sides_agree", version is not None or self.has_gaps, text)
         elif code not in MAY_BE_MERGED:
-            self._dropped[place] = code
+            self._dropped[key] = code
             text = f"{forget.id} is in version {version}, but was dropped as {code}"
             self._check("both_sides_agree", version is None, text)
 
 
 def check_learner(state: LearnerState) -> list[str]:
-    """List the inconsistencies in a learner's state: in its tokens, versions and queues."""
+    """List the inconsistencies in a learner's state: in its tokens, versions and queues.
+
+    The state has a `holding` for each fragment, with the installed version (`base`), the newest
+    announced version (`latest`), and a `ledger` that accounts for every trained token. A *cut*
+    computes a pseudo-gradient, at the boundary between two training steps.
+    """
     wrong: list[str] = []
     num_cuts = 0
     for holding in state.holdings:
         off = holding.ledger.balance(state.tokens) if state.phase != OVER else 0
         if off:
             wrong.append(f"the ledger of fragment {holding.number} is off by {off} tokens")
+        # `origin` is the token at which the fragment's unmerged work begins.
         if holding.ledger.origin > state.tokens:
             wrong.append(f"fragment {holding.number} counts more tokens than were trained")
+        # A learner may install its own initial weights as version 0 before that is announced.
         is_own = holding.base == 0 and state.own_weights.status in (READING, INSTALLED)
         if holding.base > holding.latest and not is_own:
             wrong.append(f"fragment {holding.number} holds a version that was never announced")

@@ -34,6 +34,7 @@ from atoll.common.protocol.records import RecordError, unpack
 
 _Pair = tuple[str, msgspec.Raw]
 _entry = msgspec.msgpack.Decoder(tuple[float, str, msgspec.Raw, list[_Pair]])
+"""Decodes an entry: the time, the event's class name, the event, and each effect with its name."""
 
 
 class TapeError(ValueError):
@@ -147,10 +148,11 @@ def read_tapes(root: Path) -> Tapes:
 
 def read_tape(path: Path) -> Tape:
     """Read one file. Raises TapeError if it doesn't start with a header and a state."""
-    head: list[tuple[int, bytes]] = []
+    head: list[tuple[int, bytes]] = []  # the first two frames
     num_entries = 0
     last_kind = None
-    torn, damage, wrong = "", "", "not a tape"
+    torn = damage = ""
+    why_no_head = "not a tape"
     try:
         for kind, payload in _frames(path):
             last_kind = kind
@@ -159,13 +161,14 @@ def read_tape(path: Path) -> Tape:
             if len(head) < 2:
                 head.append((kind, payload))
     except _BadFrame as error:
-        wrong, text = str(error), f"{path}: {error}, after entry {num_entries}"
+        why_no_head = str(error)
+        text = f"{path}: {error}, after entry {num_entries}"
         if error.is_end:
             torn = text
         else:
             damage = text
     if [kind for kind, _ in head] != [HEADER, STATE]:
-        raise TapeError(f"{path} has no header and state: {wrong}")
+        raise TapeError(f"{path} has no header and state: {why_no_head}")
     (_, header_bytes), (_, state_bytes) = head
     try:
         written = msgspec.msgpack.decode(header_bytes, type=Formatted).format
@@ -205,7 +208,8 @@ def _frames(path: Path) -> Iterator[tuple[int, bytes]]:
             if checksum(kind, payload) != crc:
                 rest = file.read()
                 # A power loss can garble the last frame, or leave zeros at the end of the file.
-                is_end = not rest or not any(head + payload + rest)
+                is_all_zeros = not any(head + payload + rest)
+                is_end = not rest or is_all_zeros
                 raise _BadFrame(f"a checksum doesn't match at byte {at}", is_end)
             yield kind, payload
 

@@ -67,36 +67,51 @@ def verify(root: Path) -> VerifyReport:
     report.parties = list(dict.fromkeys(tape.party for tape in found.tapes))
     wrong = [(WHOLE, text) for text in found.damage]
     settings = found.tapes[0].header.settings if found.tapes else ProtocolSettings()
-    checks = Checks(settings, wrong, Counter({WHOLE: len(found.tapes)}))
-    syncer = [tape for tape in found.tapes if tape.header.role != "learner"]
-    if syncer:
-        checks.begin(syncer[0].state)
-    for tape in syncer:
+    checks = Checks(settings, wrong=wrong, num_checked=Counter({WHOLE: len(found.tapes)}))
+
+    # The syncer's tapes come first: the learners' tapes are checked against its merges.
+    syncer_tapes = [tape for tape in found.tapes if tape.header.role == "syncer"]
+    if syncer_tapes:
+        checks.begin(syncer_tapes[0].state)
+    for tape in syncer_tapes:
         _play(tape, checks, report)
-    last = {tape.party: tape.ended for tape in syncer}
-    unknown = sorted(set(range(settings.P)) - set(checks.versions))
-    checks.has_gaps |= bool(unknown or found.damage) or not all(last.values())
-    for tape in found.tapes[len(syncer) :]:
-        _play(tape, checks, report)
-    merged = {each.learner for each, _ in checks.merged_in}
-    if unknown:
-        report.missing.append(f"the syncer's tapes don't have fragments {unknown}")
-    report.missing += [
-        f"there is no tape for {name}" for name in sorted(merged - {*report.parties})
-    ]
+
+    # If the syncer's recording is incomplete, learners may rightly know of merges that it lacks.
+    # That happens if the syncer was killed, so that its last tape wasn't closed.
+    is_last_tape_closed = {tape.party: tape.ended for tape in syncer_tapes}
+    unseen_fragments = sorted(set(range(settings.P)) - set(checks.versions))
+    if unseen_fragments or found.damage or not all(is_last_tape_closed.values()):
+        checks.has_gaps = True
+    for tape in found.tapes:
+        if tape.header.role == "learner":
+            _play(tape, checks, report)
+
+    if unseen_fragments:
+        report.missing.append(f"the syncer's tapes don't have fragments {unseen_fragments}")
+    merged_learners = {id.learner for id, _ in checks.merged_in}
+    for name in sorted(merged_learners - set(report.parties)):
+        report.missing.append(f"there is no tape for {name}")
+    report.checks = _results(checks)
+    report.ok = not checks.wrong
+    return report
+
+
+def _results(checks: Checks) -> list[CheckResult]:
+    """One result for each rule: its first violation, or how often it was checked."""
+    results = []
     for name, rule in ALL_RULES.items():
-        texts = [text for broken_rule, text in wrong if broken_rule == name]
+        texts = [text for broken_rule, text in checks.wrong if broken_rule == name]
         more = f" (and {len(texts) - 1} more)" if len(texts) > 1 else ""
         detail = f"{texts[0]}{more}" if texts else f"{checks.num_checked[name]} checked"
-        report.checks.append(CheckResult(name, not texts, rule, detail))
-    report.ok = not wrong
-    return report
+        results.append(CheckResult(name, ok=not texts, rule=rule, detail=detail))
+    return results
 
 
 def _play(tape: Tape, checks: Checks, report: VerifyReport) -> None:
     """Replay a tape, and check every entry."""
 
     def differs(text: str) -> None:
+        # Another version of Atoll may rightly decide differently, so that is only a note.
         recorded_by = tape.header.atoll_version
         if recorded_by == __version__:
             checks.wrong.append((REPLAY, text))
@@ -157,7 +172,7 @@ def _difference(core: Core, entry: TapedEvent) -> str:
         return f"the replayed core fails: {type(error).__name__}: {error}"
     if effects == entry.effects:
         return ""
-    for place, (was, now) in enumerate(zip(entry.effects, effects, strict=False)):
+    for index, (was, now) in enumerate(zip(entry.effects, effects, strict=False)):
         if was != now:
-            return f"effect {place} was {was}, but on replay it is {now}"
+            return f"effect {index} was {was}, but on replay it is {now}"
     return f"it had {len(entry.effects)} effects, but on replay it has {len(effects)}"

@@ -30,7 +30,9 @@ VERSIONS = "f"
 INCREMENT, ALL = "step", "all"
 """The endings of a version's name: an increment, or a full copy."""
 FOLDED, ROUNDED = "folded", "rounded"
-"""In the names of files that a merger computes on request (`folded_name`): exact, or in bf16."""
+"""To *fold* is to add increments to a full copy, which gives a newer full copy. These words are in
+the names of files that a merger folds on request (`folded_name`): exactly, or rounded to bf16.
+"""
 FEW_INCREMENTS = 2
 """A reader that is at most this far behind always reads the increments, and never a full copy."""
 
@@ -47,7 +49,7 @@ class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of parity files: one for each merger that has written this version."""
     num_bytes: int
     squares: float
-    """The sum of the squared values in the files, without buffers."""
+    """The sum of the squared values in the files, leaving out the model's buffers."""
     checksum: int = 0
     """For a full copy: `tile_files.checksum` of the values, to compare a reader's own copy with."""
     varied: tuple[str, ...] = ()
@@ -80,15 +82,17 @@ class Saved(msgspec.Struct, frozen=True):
     mergers.
     """
     checksum: int = 0
+    """These tiles' contribution to `Stored.checksum`."""
     varied: tuple[str, ...] = ()
+    """These tiles' contribution to `Stored.varied`."""
 
     def __add__(self, other: Saved) -> Saved:
         return Saved(
-            self.tiles | other.tiles,
-            self.num_bytes + other.num_bytes,
-            self.squares + other.squares,
-            (self.checksum + other.checksum) % 2**32,
-            self.varied + other.varied,
+            tiles=self.tiles | other.tiles,
+            num_bytes=self.num_bytes + other.num_bytes,
+            squares=self.squares + other.squares,
+            checksum=(self.checksum + other.checksum) % 2**32,
+            varied=self.varied + other.varied,
         )
 
     def stored(self, name: str, num_mergers: int, before: Stored | None = None) -> Stored:
@@ -162,11 +166,17 @@ class Chain(msgspec.Struct, frozen=True):
 
         For a small model, the list of files would otherwise be larger than the files to download.
         """
-        increments = self.after(max(0, base))  # a reader's own weights may be version 0
+        # A reader without a version may find that its own initial weights equal version 0.
+        increments = self.after(max(0, base))
         may_read_full_copy = increments is None or len(increments) > FEW_INCREMENTS
-        if may_read_full_copy:  # then it also needs the increments after that copy
-            increments = max(increments or (), self.needed[1:], key=len)
-        return Chain(replace(self.full, varied=()), increments or self.increments[-1:])
+        if may_read_full_copy:
+            # The reader chooses between two lists that both end at the newest version, so the
+            # longer list contains the shorter.
+            after_full_copy = self.needed[1:]
+            increments = max(increments or (), after_full_copy, key=len)
+        if not increments:  # the reader is up to date, but `newest` must still give its version
+            increments = self.increments[-1:]
+        return Chain(replace(self.full, varied=()), increments)
 
     def folded(self, full: Stored) -> Chain:
         """This chain with `full` as its full copy, and without the increments that are now
@@ -176,7 +186,8 @@ class Chain(msgspec.Struct, frozen=True):
         """
         if not self.full.version < full.version <= self.version:
             return self  # a rollback came in between, or this copy is known
-        # A late reader prefers increments, as long as they are smaller than the full copy.
+        # Keep some increments from before the new copy: for a reader that is behind, up to
+        # `num_cheaper` of them are a smaller download than the copy.
         num_cheaper = full.num_bytes // self.newest.num_bytes
         num_kept = max(KEPT_INCREMENTS, num_cheaper, self.version - full.version)
         return Chain(full, self.increments[-num_kept:])

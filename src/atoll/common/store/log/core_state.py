@@ -1,7 +1,25 @@
-"""Reads the syncer core's state from a snapshot, also from one that Atoll 0.6 has written."""
+"""Reads the state of the syncer's core (its state machine) from a snapshot of a run.
+
+A current snapshot only has to be decoded. The rest of this file is migration code for snapshots of
+Atoll 0.6, whose runs must still resume and export. The state had this shape (simplified):
+
+    Atoll 0.6                             now
+    roster.members[name].said.figures     roster.members[name].report.metrics
+    roster.members                        also workload.lives
+    tally.compared                        workload.num_compared
+    length, leases, sites                 workload.length, workload.leases, workload.sites
+    sites[name].clocks                    clocks[name]
+    (nothing)                             a `dataset` with an ID in every plan
+    sites[name].work                      workload.seats.taken[number].work
+
+The *workload* is the syncer's view of the user's training. A site's *plan* is its training job plus
+what the syncer has assigned to it. A *seat* is a numbered slot in the run, which keeps its progress
+if another site takes it over. `lives` has one entry for each learner that has currently joined.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -20,63 +38,94 @@ from atoll.core.workload.state import WorkloadState
 def saved_state(snapshot: Snapshot) -> SyncerState:
     """The core's state in a snapshot. Raises OtherVersion."""
     try:
-        plain = msgspec.msgpack.decode(snapshot.core)
-        is_old = "workload" not in plain
-        packed = msgspec.msgpack.encode(_with_workload(plain)) if is_old else snapshot.core
+        fields = msgspec.msgpack.decode(snapshot.core)
+        is_from_0_6 = "workload" not in fields
+        packed = msgspec.msgpack.encode(_move_fields(fields)) if is_from_0_6 else snapshot.core
         state: SyncerState = unpack("SyncerState", packed)
     except (RecordError, msgspec.DecodeError, KeyError, TypeError) as error:
         raise uses_removed_feature(snapshot_name(snapshot.entry), error) from error
-    if is_old:
+    if is_from_0_6:
         _add_datasets(state.workload)
     if state.workload.sites and not state.workload.seats.taken:
         _add_seats(state.workload)
     return state
 
 
-def _with_workload(old: dict[str, Any]) -> dict[str, Any]:
-    """Atoll 0.6 kept the method's and the workload's fields together. Each type ignores the fields
-    that it doesn't know, so both get all of them.
+def _move_fields(old: dict[str, Any]) -> dict[str, Any]:
+    """Rearrange the decoded fields of a 0.6 snapshot into today's shape. This also changes `old`.
+
+    Decoding ignores unknown fields. So instead of sorting the old fields into those that stay at
+    the top and those that move to `workload`, this puts all of them in both places.
     """
-    lives, num_compared = old["roster"]["members"], old["tally"].get("compared", 0)
-    for life in lives.values():
-        life["report"] = report = life.pop("said")  # these two fields had other names in 0.6
+    members = old["roster"]["members"]
+    for member in members.values():
+        report = member.pop("said")
         report["metrics"] = report.pop("figures", {})
+        member["report"] = report
     return old | {
-        "workload": old | {"lives": lives, "num_compared": num_compared},
+        "workload": old | {"lives": members, "num_compared": old["tally"].get("compared", 0)},
         "clocks": {name: site.get("clocks", {}) for name, site in old["sites"].items()},
     }
 
 
 def _add_datasets(state: WorkloadState) -> None:
-    """Atoll 0.6 compared the sites' data anew for each decision, and had no IDs for it."""
-    length, known = state.length, dict[str, Plan]()
+    """Give every stored plan a dataset ID, so that sites with the same data have the same ID.
 
-    def identified(name: str, plan: Plan) -> Plan:
-        dataset = identify(plan.job.data, known, length.data, known.keys() - {name}, new_id=name)
+    Today a site gets this ID when it joins. Atoll 0.6 had no IDs, and compared the sites' data anew
+    for each decision.
+    """
+    known: dict[str, Plan] = {}  # the plans that have their ID so far, by site name
+
+    def add_dataset(name: str, plan: Plan) -> Plan:
+        # Decide as if this site joined now, while all sites that we have seen so far are present.
+        dataset = identify(
+            plan.job.data,
+            known,
+            rule=state.length.data,  # the user's setting: do the sites have the same data?
+            expected=known.keys() - {name},
+            new_id=name,
+        )
         known[name] = replace(plan, dataset=dataset)
         return known[name]
 
-    for name, plan in length.plans.items():
-        length.plans[name] = identified(name, plan)
-        if plan == length.checkpoint:
+    _update_length(state, add_dataset)
+    # Leases are blocks of samples that the syncer hands out. Atoll 0.6 recorded which data they
+    # belong to by its digest, or by how the sites' commands name it. Empty: there are no leases.
+    leased_data = state.leases.data
+    for name, site in state.sites.items():
+        if site.plan is not None:
+            site.plan = add_dataset(name, site.plan)
+            _update_copies(state, name, site.plan)
+            data = site.plan.job.data
+            if leased_data and leased_data in (data.digest, f"named {data.source}"):
+                state.leases.data = site.plan.dataset.id
+
+
+def _update_length(state: WorkloadState, add_dataset: Callable[[str, Plan], Plan]) -> None:
+    """Add datasets to the plans from which the run's length is computed, and compute it again."""
+    length = state.length
+    for name, old_plan in length.plans.items():
+        length.plans[name] = add_dataset(name, old_plan)
+        if old_plan == length.checkpoint:  # the run began with this site's checkpoint
             length.checkpoint = length.plans[name]
     length.recount()
-    leased = state.leases.data
-    for name, site in state.sites.items():
-        if site.plan is None:
-            continue
-        site.plan, data = identified(name, site.plan), site.plan.job.data
-        if name in state.lives:
-            state.lives[name].plan = site.plan
-        if seat := state.seats.of(name):
-            seat.plan = replace(seat.plan, dataset=site.plan.dataset)
-        if leased and leased in (data.digest, f"named {data.source}"):
-            state.leases.data = site.plan.dataset.id
+
+
+def _update_copies(state: WorkloadState, name: str, plan: Plan) -> None:
+    """Put a site's new dataset into the copies of its plan that its learner and its seat have."""
+    if name in state.lives:
+        state.lives[name].plan = plan
+    if seat := state.seats.of(name):
+        seat.plan = replace(seat.plan, dataset=plan.dataset)
 
 
 def _add_seats(state: WorkloadState) -> None:
-    """Atoll 0.6 counted the work by site, and not by seat."""
+    """Create the seats from the sites. Atoll 0.6 only stored each site's seat number and work.
+
+    If several sites have had the same seat, their work is added up, and the last site keeps it.
+    """
     for name, site in state.sites.items():
-        plan = site.plan or NO_PLAN
         seat = state.seats.taken.setdefault(site.seat, Seat())
-        seat.site, seat.plan, seat.work = name, plan, seat.work + site.work
+        seat.site = name
+        seat.plan = site.plan or NO_PLAN
+        seat.work += site.work

@@ -4,6 +4,9 @@ A syncer calls `read_run` to resume a run, and commands such as `atoll export` c
 syncer may be writing. The syncer deletes old entries after a snapshot, so a reader may find a gap.
 If a newer snapshot explains the gap, the reader starts over from there. Otherwise the log is
 damaged.
+
+An entry holds *facts*, such as a merge, and the digest of the entry before it. The process that
+writes the log is the run's *owner*, and an entry's `epoch` rises whenever the owner changes.
 """
 
 from __future__ import annotations
@@ -70,18 +73,20 @@ class Cursor:
     def read_to_end(self) -> Iterator[Entry]:
         """Read all entries up to the real end of the log. Raises `Trimmed` or `LogDamaged`."""
         while True:
-            yield from iter(self.read, None)
+            while (entry := self.read()) is not None:
+                yield entry
             later = own_names(self.blobs, LOG, after=entry_name(self.number))
             if not later:
                 return
             name = entry_name(self.number + 1)
             if later[0] != name:
                 self._refuse(name, f"it is missing, but {later[0]} exists")
+            # Otherwise the next entry was written just now, so read on.
 
     def _refuse(self, name: str, reason: str) -> None:
         """Raise `LogDamaged`, or `Trimmed` if a newer snapshot explains it."""
-        newest = own_names(self.blobs, SNAPSHOTS)
-        if newest and number_in(newest[-1]) > self.number:
+        snapshots = own_names(self.blobs, SNAPSHOTS)
+        if snapshots and number_in(snapshots[-1]) > self.number:
             raise Trimmed
         raise LogDamaged(name, reason)
 
@@ -161,7 +166,9 @@ def _read(blobs: Blobs) -> Recovered:
         entries, owners = _read_further(end, owners)
     except Trimmed:
         if damage is not None:
-            raise damage from None  # the log after older snapshots is already deleted
+            # The newer snapshot is the damaged one, and the log before it is already deleted.
+            # Another attempt would end in the same way.
+            raise damage from None
         raise
     if not entries and snapshot is None:
         raise damage or RunNotFound("there is no run here")
@@ -175,13 +182,17 @@ def _read(blobs: Blobs) -> Recovered:
 
 
 def _read_further(end: Cursor, owners: tuple[int, ...]) -> tuple[list[Entry], tuple[int, ...]]:
-    """Read all entries after a position. Returns them, and the updated list of owners."""
+    """Read all remaining entries, which moves the cursor `end` to the end of the log.
+
+    Returns the entries, and `owners` plus the number of each entry that begins a new epoch.
+    """
     entries: list[Entry] = []
     epoch = end.epoch
     for entry in end.read_to_end():
         entries.append(entry)
         if entry.epoch > epoch:
-            owners, epoch = (*owners, end.number), entry.epoch
+            owners = (*owners, end.number)
+            epoch = entry.epoch
     return entries, owners
 
 
@@ -225,7 +236,7 @@ def is_being_written(blobs: Blobs, within_s: float) -> bool:
     last = max(map(number_in, own_names(blobs, LOG)), default=0)
     until_s = time.monotonic() + within_s
     while blobs.get(entry_name(last + 1)) is None:
-        if not last or time.monotonic() > until_s:
+        if last == 0 or time.monotonic() > until_s:
             return False
         time.sleep(blobs.poll_s)
     if not own_names(blobs, LOG, after=entry_name(last)):

@@ -11,6 +11,10 @@ keeps:
 * The last two snapshots with a full copy of the model. Other snapshots only refer to earlier files,
   without reading them. If such a file turns out to be damaged, no more full copies can be made, and
   rolling back to one of these two is the only way to recover.
+
+The model is stored in *fragments*. A fragment's `Chain` lists its files: a full copy, and the
+increments (changes) since. Every snapshot has these chains, and a summary (`Kept`) of each snapshot
+that is kept.
 """
 
 from __future__ import annotations
@@ -91,19 +95,24 @@ def beyond_share(
     without any. Snapshots that a rollback has undone go first, then the oldest. Files that the
     current model (`chains`) needs don't count.
     """
-    needed, sizes = _file_sizes(chains), dict[str, int]()
-    totals: dict[Kept, int] = {}  # the bytes of each snapshot plus all that have priority over it
-    with_milestone = [candidate for candidate in kept if candidate.milestone]
-    for permanent in sorted(
-        with_milestone, key=lambda candidate: (candidate.is_undone, -candidate.entry)
-    ):
+    current_files = _file_sizes(chains)
+    permanent = [candidate for candidate in kept if candidate.milestone]
+    permanent.sort(key=lambda candidate: (candidate.is_undone, -candidate.entry))  # best first
+    # Snapshots share files, so sizes can't simply be added. Collect the files by name instead, and
+    # note for each snapshot how many bytes it takes together with all better ones.
+    sizes: dict[str, int] = {}
+    total_bytes: dict[Kept, int] = {}
+    for candidate in permanent:
         with suppress(StoreError):  # an unreadable old snapshot mustn't prevent a new one
-            snapshot = read_snapshot(blobs, snapshot_name(permanent.entry))
+            snapshot = read_snapshot(blobs, snapshot_name(candidate.entry))
             if snapshot is not None:
                 sizes |= _file_sizes(snapshot.chains)
-        totals[permanent] = sum(size for name, size in sizes.items() if name not in needed)
-    allowed_bytes = DISK_SHARE * (free_bytes + max(totals.values(), default=0))
-    return [candidate for candidate in kept if totals.get(candidate, 0) > allowed_bytes]
+        total_bytes[candidate] = sum(
+            size for name, size in sizes.items() if name not in current_files
+        )
+    free_without_any = free_bytes + max(total_bytes.values(), default=0)
+    allowed_bytes = DISK_SHARE * free_without_any
+    return [candidate for candidate in kept if total_bytes.get(candidate, 0) > allowed_bytes]
 
 
 def _file_sizes(chains: Mapping[int, Chain]) -> dict[str, int]:
@@ -129,6 +138,7 @@ def remove_unneeded(blobs: Blobs, newest: Snapshot) -> None:
     has_enough = len(newest.kept) >= KEEP_LAST
     oldest = _if_intact(blobs, newest.kept[-KEEP_LAST]) if has_enough else None
     if oldest is not None:
+        # Each syncer's first entry stays: it blocks the previous syncer's next write for good.
         owners = {entry_name(number) for number in newest.owners}
         entries = [name for name in own_names(blobs, LOG) if number_in(name) <= oldest.entry]
         unneeded += [name for name in entries if name not in owners]
@@ -144,20 +154,26 @@ def _if_intact(blobs: Blobs, kept: Kept) -> Snapshot | None:
 
 
 def _old_versions(blobs: Blobs, newest: Snapshot, oldest: Snapshot) -> list[str]:
-    """The version files that no kept snapshot and no restart needs."""
+    """The model's files that no kept snapshot and no restart needs.
+
+    `oldest` is the oldest snapshot that a restart may begin at. The restart then replays the log,
+    so all versions from that snapshot onwards stay.
+    """
     used: set[str] = set()
     for kept in newest.kept:
         snapshot = _if_intact(blobs, kept)
         if snapshot is not None:  # nobody can use a damaged one anyway
             used |= {stored.name for chain in snapshot.chains.values() for stored in chain.needed}
+    # Chains also list increments from before their full copy, for learners that are behind.
     for chain in (*newest.chains.values(), *oldest.chains.values()):
         used |= {stored.name for stored in (chain.full, *chain.increments)}
-    since = {fragment: chain.version for fragment, chain in oldest.chains.items()}
+    first_kept_version = {fragment: chain.version for fragment, chain in oldest.chains.items()}
     found = []
     for name in own_names(blobs, VERSIONS):
         fragment, version = place_of(name)
-        # Not `<=`: the run's next owner may be making a full copy of exactly that version.
-        if version < since.get(fragment, 0) and name.rpartition(".")[0] not in used:
+        version_name = name.rpartition(".")[0]  # without the tile's number
+        # Not `<=`: the next syncer may be making a full copy of exactly that version.
+        if version < first_kept_version.get(fragment, 0) and version_name not in used:
             found.append(name)
     return found
 
@@ -171,9 +187,9 @@ def make_room(blobs: Blobs, newest: Snapshot) -> Snapshot:
     """
     # Keep the last full copy: recovering from damage needs it, and so do the later snapshots.
     with_full_copy = [candidate for candidate in newest.kept if candidate.is_full]
-    spared = [newest.kept[-1], *with_full_copy[-1:]]
+    must_stay = [newest.kept[-1], *with_full_copy[-1:]]
     kept = tuple(
-        candidate for candidate in newest.kept if candidate.milestone or candidate in spared
+        candidate for candidate in newest.kept if candidate.milestone or candidate in must_stay
     )
     newest = msgspec.structs.replace(newest, kept=kept)
     delete_stored(blobs, _old_versions(blobs, newest, newest))

@@ -1,8 +1,9 @@
 """`atoll rollback`: returns a run to the model of an earlier snapshot.
 
-The old values are written as the *next* version of each fragment, so version numbers never
-decrease. Learners drop their unmerged work, and download that version. The work that was undone no
-longer counts towards the run's length.
+The old values are written as the *next* version of each fragment (part of the model), so version
+numbers never decrease. If fragment 3 had version 10 in the snapshot and has 17 now, version 18 gets
+the values of version 10. Learners drop their unmerged work, and download that version. The work
+that was undone no longer counts towards the run's length.
 
 Only the run's owner may write the log, so a rollback takes over the run. A running syncer waits for
 the rollback to finish, and then takes the run back.
@@ -50,17 +51,20 @@ def roll_back(blobs: Blobs, number: int) -> int:
         facts = _copy_versions(blobs, snapshot, writer)
     finally:  # even after an error or Ctrl-C, because the syncer is waiting
         writer.append([*facts, Stopped(has_ended=False)])
-    return snapshot.kept[-1].tokens
+    return snapshot.kept[-1].tokens  # the last item of `kept` describes the snapshot itself
 
 
 def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[NewVersion]:
     """Write the snapshot's values as each fragment's next version, and return the facts to log."""
-    then = saved_state(snapshot)
-    found = stored_model(read_run(blobs))
-    assert found is not None, "a run with a snapshot has a layout"
-    facts, written, wrote_s = [], [], time.monotonic()
+    old_state = saved_state(snapshot)
+    current = stored_model(read_run(blobs))
+    assert current is not None, "a run with a snapshot has a layout"
+    facts: list[NewVersion] = []
+    new_files: list[str] = []
+    wrote_s = time.monotonic()
 
     def values_of(reader: TileReader, chain: Chain, tile: Tile) -> Tensor:
+        """Read a tile's old values, and write an empty log entry if one is due (`ALIVE_S`)."""
         nonlocal wrote_s
         if time.monotonic() >= wrote_s + ALIVE_S:
             writer.append([])
@@ -68,27 +72,27 @@ def _copy_versions(blobs: Blobs, snapshot: Snapshot, writer: Writer) -> list[New
         return reader.values(chain, tile)
 
     try:
-        for fragment, old in snapshot.chains.items():
-            tiles = found.layout.tiles[fragment]
-            following = found.chains[fragment].version + 1
-            name = version_name(fragment, following, writer.epoch, 0, ALL)
-            written += files_of(name, len(tiles), num_spares=1)
-            read = partial(values_of, TileReader(blobs.get, tiles), old)
+        for fragment, old_chain in snapshot.chains.items():
+            tiles = current.layout.tiles[fragment]
+            next_version = current.chains[fragment].version + 1
+            name = version_name(fragment, next_version, writer.epoch, attempt=0, form=ALL)
+            new_files += files_of(name, len(tiles), num_spares=1)
+            read = partial(values_of, TileReader(blobs.get, tiles), old_chain)
             saved = write_full(blobs, name, tiles, read)
-            stored = saved.stored(name, num_mergers=1, before=old.newest)
-            state = then.fragments[fragment]
+            stored = saved.stored(name, num_mergers=1, before=old_chain.newest)
+            old_fragment = old_state.fragments[fragment]
+            # The log records a rollback as a merge without work, which resets the counters.
             merge = Merge(
                 fragment,
-                following,
-                merged_tokens=state.merged_tokens,
+                next_version,
+                merged_tokens=old_fragment.merged_tokens,
                 reason=Reason("rollback", f"back to snapshot {snapshot.entry}"),
-                spent=state.spent,
+                spent=old_fragment.spent,
             )
             facts.append(NewVersion(merge, stored))
     except BaseException:
-        with suppress(
-            StoreError
-        ):  # the new files may have filled the disk, and would stall the run
-            delete_stored(blobs, written)
+        # The new files may have filled the disk, and would stall the run.
+        with suppress(StoreError):
+            delete_stored(blobs, new_files)
         raise
     return facts

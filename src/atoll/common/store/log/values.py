@@ -1,7 +1,9 @@
 """Reads and writes the model's values in a run's store, one tile at a time.
 
 A *tile* is a piece of a fragment of the model. A version of a tile is a full copy plus the
-*increments* since then; `chain.py` describes the files.
+*increments* (stored changes) since then. A `Stored` lists the files of one full copy or increment,
+and a `Chain` lists all that lead to a fragment's newest version (`chain.py`). Tiles of *buffers*,
+such as a norm's running mean, are an exception: each of their increments holds the new values.
 
     TileReader   reads and verifies a tile's files
     Download     chooses the fewest bytes that bring a reader to the newest version
@@ -51,7 +53,9 @@ from atoll.tensors.tile_files import TileFile, checksum, codec_in
 from atoll.tensors.tiles import HEADER_BYTES, Tile, bytes_of, file_bytes
 
 Arrivals = dict[int, tuple[Version, TileUpdate]]
-"""The tiles of a download that have arrived, each with the version that it leads to."""
+"""The progress of a download, by tile number: which version of the tile the reader can compute so
+far, and the files that it has to apply for that.
+"""
 Get = Callable[[str, int], Body | None]
 """Reads a file of at most this many bytes, like `Blobs.get`."""
 
@@ -89,7 +93,7 @@ class TileReader:
 
     def _restored(self, stored: Stored, tile: Tile) -> Body | None:
         """Rebuild a tile's file from the spare and the merger's other tiles. None if that fails."""
-        merger, spare = tile.owner(stored.num_spares), Spare()
+        merger = tile.owner(stored.num_spares)  # each merger has written one spare
         others = [
             other
             for other in self.tiles
@@ -97,6 +101,7 @@ class TileReader:
         ]
         names = [tile_name(stored.name, other.number) for other in others]
         most_bytes = max(other.file_bytes("fp32") for other in self.tiles)
+        spare = Spare()
         for name in (spare_name(stored.name, merger), *names):
             body = self.get(name, most_bytes)
             if not body:
@@ -106,14 +111,13 @@ class TileReader:
             codec = codec_in(bytes(spare.body[:HEADER_BYTES]))
         except ValueError:  # a second file is damaged
             return None
-        return spare.body[
-            : file_bytes(codec, tile.size)
-        ]  # the spare is as long as the longest file
+        # The XOR is as long as the longest file, so cut it to this file's length.
+        return spare.body[: file_bytes(codec, tile.size)]
 
     def values(self, chain: Chain, tile: Tile) -> Tensor:
         """A tile's values in the newest version, including the zeros that pad the tile."""
         full, *increments = chain.needed
-        if tile.is_buffer and increments:
+        if tile.is_buffer and increments:  # the newest increment has all values
             return self.file(chain.newest, tile).values()
         values = self.file(full, tile).values()
         for first in range(0, len(increments), INCREMENTS_AT_ONCE):
@@ -150,6 +154,10 @@ class Download:
     Call `read` for every tile, in any order and from any threads, and then `result`. Raises
     CopyDiffers.
 
+    For example, the full copy has version 16, and the newest version is 19. A reader with version
+    17 gets the increments 18 and 19. A reader with nothing gets the full copy and the increments 17
+    to 19, or a merger's sum of these if that is smaller.
+
     * `base` is the version that the reader has, if any.
     * `own` returns the reader's initial weights as tile files, and is only used without `base`.
       Tiles that equal version 0 aren't downloaded, as when all sites load the same pretrained
@@ -167,35 +175,50 @@ class Download:
         is_served: bool = False,
         kept: Arrivals | None = None,
     ) -> None:
-        self._chain, self._tiles, self._is_served = chain, tiles, is_served
+        self._chain = chain
+        self._tiles = tiles
+        self._is_served = is_served
         self._checksums = base.checksums if base else {}
-        self._kept = {} if kept is None else kept
-        if self._checksums.get(chain.full.version, chain.full.checksum) != chain.full.checksum:
+        """The checksums of the reader's own values, by version."""
+        self._arrivals: Arrivals = {} if kept is None else kept
+        self._compare_checksum()
+        if base is not None:
+            self._start_from_base(base)
+        elif own is not None and not self._arrivals and self._are_increments_cheaper(0):
+            self._start_from_own_weights(own())
+
+    def _compare_checksum(self) -> None:
+        """Raise CopyDiffers if the reader has had the full copy's version, with other values."""
+        full = self._chain.full
+        if full.version in self._checksums and self._checksums[full.version] != full.checksum:
             raise CopyDiffers(
-                f"this machine's copy of version {chain.full.version} differs from the run's, so "
+                f"this machine's copy of version {full.version} differs from the run's, so "
                 "it is downloaded again. If this repeats, test this machine's memory"
             )
-        if base is not None and chain.after(base.version) is not None:
-            if self._increments_after(base) is None:
-                raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
-            for tile in tiles:
-                self._kept.setdefault(tile.number, (base, TileUpdate()))
-        has_nothing = base is None and not self._kept
-        if own is not None and has_nothing and self._is_cheap(0):
-            self._start_from(own())
 
-    def _start_from(self, own: Sequence[TileFile]) -> None:
+    def _start_from_base(self, base: Version) -> None:
+        """Note that the reader has every tile in version `base`, unless it has a newer one."""
+        if self._chain.after(base.version) is None:
+            return  # the chain has no increments from that version, so a full copy is needed
+        if self._increments_after(base) is None:
+            raise CopyDiffers(f"the run's version {base.version} isn't the one that we have")
+        for tile in self._tiles:
+            self._arrivals.setdefault(tile.number, (base, TileUpdate()))
+
+    def _start_from_own_weights(self, own: Sequence[TileFile]) -> None:
         """Reuse each of the reader's own tiles that equals the tile in version 0."""
-        full, digests = self._chain.full, [tile_digest(file.body) for file in own]
-        # After a snapshot, the chain no longer lists the digests of version 0. Then we assume ours:
-        # hashing them with the increments' gives the newest version's digest only if all are right.
-        expected = full.tiles if full.version == 0 else digests
-        first = Version(0, version_digest("", expected))
-        if self._increments_after(first) is None:
+        full = self._chain.full
+        own_digests = [tile_digest(file.body) for file in own]
+        # Once a snapshot has replaced version 0, the chain no longer lists its tiles' digests. Then
+        # we guess that all our tiles are right. `_increments_after` tests this guess: only the true
+        # digests of version 0 lead to the digest of the newest version.
+        initial_digests = full.tiles if full.version == 0 else own_digests
+        initial = Version(0, version_digest("", initial_digests))
+        if self._increments_after(initial) is None:
             return
         for number, file in enumerate(own):
-            if digests[number] == expected[number]:
-                self._kept[number] = (first, TileUpdate(file))
+            if own_digests[number] == initial_digests[number]:
+                self._arrivals[number] = (initial, TileUpdate(full=file))
 
     def _increments_after(self, start: Version) -> Sequence[Stored] | None:
         """The increments from `start` to the newest version.
@@ -210,7 +233,7 @@ class Download:
             digest = version_digest(digest, increment.tiles)
         return increments if digest == self._chain.newest.digest else None
 
-    def _is_cheap(self, version: int) -> bool:
+    def _are_increments_cheaper(self, version: int) -> bool:
         """Whether the increments after `version` take fewer bytes than a full copy.
 
         Up to `FEW_INCREMENTS` always count as cheaper, because a merger would have to compute that
@@ -222,47 +245,52 @@ class Download:
         if len(increments) <= FEW_INCREMENTS:
             return True
         num_bytes = sum(increment.num_bytes for increment in increments)
-        return num_bytes <= self._full_bytes(may_fold=self._is_served)
+        full_copy_bytes = self._stored_bytes()
+        if self._is_served:
+            full_copy_bytes = min(full_copy_bytes, self._summed_bytes())
+        return num_bytes <= full_copy_bytes
 
-    def _full_bytes(self, may_fold: bool) -> int:
-        """The bytes to download without a base: the stored full copy and increments.
+    def _stored_bytes(self) -> int:
+        """The size of the stored full copy, plus the increments after it."""
+        return sum(stored.num_bytes for stored in self._chain.needed)
 
-        With `may_fold`, a merger may instead add these up into one fp32 file per tile, if that is
-        less.
-        """
-        stored = sum(stored.num_bytes for stored in self._chain.needed)
-        return min(stored, bytes_of(self._tiles, "fp32")) if may_fold else stored
+    def _summed_bytes(self) -> int:
+        """The size of the newest version once it is added up to one fp32 file per tile."""
+        return bytes_of(self._tiles, "fp32")
 
     def read(self, reader: TileReader, number: int) -> None:
         """Read one tile."""
         update = self._update_of(reader, self._tiles[number])
-        self._kept[number] = (Version(self._chain.version, self._chain.newest.digest), update)
+        self._arrivals[number] = (Version(self._chain.version, self._chain.newest.digest), update)
 
     def _update_of(self, reader: TileReader, tile: Tile) -> TileUpdate:
         """Read the files that bring one tile to the newest version."""
         chain = self._chain
-        start, update = self._kept.get(tile.number, (None, TileUpdate()))
+        start, update = self._arrivals.get(tile.number, (None, TileUpdate()))
         increments = None
-        if start is not None and self._is_cheap(start.version):
+        if start is not None and self._are_increments_cheaper(start.version):
             increments = self._increments_after(start)
-        if increments is None:  # start from a full copy
-            if self._full_bytes(may_fold=True) < self._full_bytes(may_fold=False):
-                values = reader.latest(chain, tile, self._is_served)  # that takes less memory too
-                return TileUpdate(TileFile.of("fp32", values))
-            update, increments = TileUpdate(reader.file(chain.full, tile)), chain.needed[1:]
+        if increments is None:  # the reader has no usable version of this tile
+            if self._summed_bytes() < self._stored_bytes():
+                # A merger sends us the sum. From a store we add it up now, which saves memory.
+                values = reader.latest(chain, tile, self._is_served)
+                return TileUpdate(full=TileFile.of("fp32", values))
+            update = TileUpdate(full=reader.file(chain.full, tile))
+            increments = chain.needed[1:]
         files = tuple(reader.files(increments, tile))
-        if tile.is_buffer and files:
+        if tile.is_buffer and files:  # this file replaces the values, instead of adding to them
             return TileUpdate(full=files[0])
         return update.then(TileUpdate(increments=files))
 
     def result(self) -> Update:
         """The update for the whole fragment. Every tile must have been read."""
-        newest, kept = self._chain.newest, [self._kept[tile.number] for tile in self._tiles]
-        assert all(start.digest == newest.digest for start, _ in kept), "every tile was read"
-        tiles = [found for _, found in kept]
-        full = self._chain.full
+        newest, full = self._chain.newest, self._chain.full
+        arrivals = [self._arrivals[tile.number] for tile in self._tiles]
+        assert all(reached.digest == newest.digest for reached, _ in arrivals), "all were read"
+        updates = [update for _, update in arrivals]
+        # Only full copies have a checksum, so other versions can't be compared with one.
         expected = full.checksum if full.version == newest.version else None
-        return Update(newest.version, newest.digest, tiles, expected, checksums=self._checksums)
+        return Update(newest.version, newest.digest, updates, expected, checksums=self._checksums)
 
 
 class Spare:
@@ -273,7 +301,7 @@ class Spare:
 
     def add(self, raw: Tensor) -> None:
         """Include a file's bytes."""
-        if len(raw) > len(self._raw):
+        if len(raw) > len(self._raw):  # XOR the shorter of the two into a copy of the longer
             raw, self._raw = self._raw, raw.clone()
         self._raw[: len(raw)] ^= raw
 
@@ -286,8 +314,10 @@ class TileWriter:
     """Writes one merger's tiles of a version, from any threads. Raises StoreError."""
 
     def __init__(self, blobs: Blobs, name: str) -> None:
-        self._blobs, self._name = blobs, name
-        self._spare, self._lock = Spare(), threading.Lock()
+        self._blobs = blobs
+        self._name = name
+        self._spare = Spare()
+        self._lock = threading.Lock()
         self.saved: dict[int, Saved] = {}
         """The tiles that were written so far."""
         self.increments: dict[str, TileFile] = {}
@@ -306,7 +336,7 @@ class TileWriter:
             return
         self._create(tile_name(self._name, tile.number), file.body)
         values = file.values()
-        varied = []
+        varied = []  # the names of the tensors whose values look trained (`Stored.varied`)
         for span in tile.spans:
             lowest, highest = values[span.in_tile].aminmax()
             if is_varied(float(lowest), float(highest)):
@@ -319,12 +349,18 @@ class TileWriter:
             raise StoreError(f"{name} is left over from an earlier attempt: try again")
 
     def _note(
-        self, tile: Tile, new: Measured, bit_sum: int = 0, varied: tuple[str, ...] = ()
+        self, tile: Tile, new: Measured, values_checksum: int = 0, varied: tuple[str, ...] = ()
     ) -> None:
         """Record a written tile in `saved`, and add it to the spare."""
         digest = tile_digest(new.file.body)
         squares = 0.0 if tile.is_buffer else fsum(new.squares)
-        saved = Saved({tile.number: digest}, len(new.file.raw), (squares,), bit_sum, varied)
+        saved = Saved(
+            tiles={tile.number: digest},
+            num_bytes=len(new.file.raw),
+            squares=(squares,),
+            checksum=values_checksum,
+            varied=varied,
+        )
         with self._lock:
             if tile.number not in self.saved:  # adding it twice would remove it from the spare
                 self._spare.add(new.file.raw)
