@@ -100,7 +100,7 @@ READERS_OF_FOREIGN_TEXT = {
     "common/links/control_link.py": "the errors of websockets",
     "common/store/bucket.py": "the errors of obstore",
     "launcher/config/run_file.py": "the errors of tomllib",
-    "launcher/engines/k8s.py": "the output of kubectl",
+    "launcher/engines/k8s_states.py": "the output of kubectl",
     "launcher/engines/shell.py": "the output of ssh",
     "launcher/engines/sky.py": "the output of sky",
     "launcher/log_excerpts.py": "a command's log, from which it picks the lines to show",

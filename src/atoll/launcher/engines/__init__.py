@@ -71,8 +71,12 @@ class Engine(ABC):
     """Which of the settings `folder`, `image` and `options` this engine supports."""
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
-        """`on` is the place, such as "ssh://me@box", and `run` is the run's name."""
-        self.on, self.run, self.folder = on, run, folder
+        self.on = on
+        """The place, such as "ssh://me@box"."""
+        self.run = run
+        """The run's name."""
+        self.folder = folder
+        """The run's folder on this machine."""
         self.target = on.partition("://")[2]
         """The place without its kind, such as "me@box"."""
         self.num_machines = 1
@@ -112,7 +116,7 @@ class Engine(ABC):
 
     @abstractmethod
     def fetch_raw_states(self) -> dict[str, PartState]:
-        """The parts' states as the place reports them. `states` validates these."""
+        """Ask the place for the parts' states. They are untrusted, so `states` validates them."""
 
     @abstractmethod
     def logs(self, name: str, num_lines: int) -> str:
@@ -134,6 +138,8 @@ class Engine(ABC):
         """Remove what Atoll has made for a stopped part, and return where other files are left."""
 
     # ------------------------------------------------------------ hosting the syncer
+    # The defaults describe a place whose syncer can only be reached through a bucket or a shared
+    # folder. An engine overrides the methods for the other ways that it supports.
 
     def syncer_options(self, site_options: dict[str, object]) -> dict[str, object]:
         """The `options` that a syncer inherits from the site that it accompanies."""
@@ -212,4 +218,5 @@ def label_of(text: str, longest: int = 63) -> str:
     plain = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     if plain == text and len(text) <= longest:
         return text
-    return f"{plain[: longest - 9].rstrip('-')}-{zlib.crc32(text.encode()):08x}"
+    suffix = f"-{zlib.crc32(text.encode()):08x}"
+    return plain[: longest - len(suffix)].rstrip("-") + suffix

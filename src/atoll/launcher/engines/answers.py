@@ -30,7 +30,9 @@ from atoll.launcher.node.part import Part, PartState, part_in
 
 _RUN_ID = re.compile(r"[0-9a-f]{16}")
 _STAMP = re.compile(rf"({_RUN_ID.pattern})?-[0-9a-f]*")
+"""A `Part.stamp`: the run's ID, and a hash of the configuration with which a part was started."""
 _LISTED = re.compile(rb"([0-9]{1,15}) (-?[0-9]{1,11}(?:\.[0-9]*)?) (.+)", re.DOTALL)
+"""A file in a listing: its size in bytes, the time of its last change, and its path."""
 _DIGEST = re.compile(r"\\?([0-9a-f]{64}) ")
 """A line of `sha256sum`. It begins with a backslash if the file's name had to be escaped."""
 _HOST_KEY = re.compile(r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
@@ -62,8 +64,8 @@ def folders_in(text: str) -> dict[str, PartState]:
         raise _bad_answer("a list of parts", text)
     found = {}
     for start in range(0, len(fields), 4):
-        name, stamp, end, node = fields[start : start + 4]
-        found[name] = PartState.of_folder(stamp, end, node)
+        name, stamp, exit_code_or_running, state_json = fields[start : start + 4]
+        found[name] = PartState.of_folder(stamp, exit_code_or_running, state_json)
     return found
 
 
@@ -127,15 +129,18 @@ def host_keys_in(text: str) -> set[str]:
 
 
 def syncer_in(raw: bytes, run: str) -> Part:
-    """Parse the syncer's `part.json`. Its `table.on`, `places` and store remain unverified."""
+    """Parse the syncer's `part.json`, and check that it belongs to the run with the name `run`.
+
+    The places and the store that the file names can't be checked here, and remain claims.
+    """
     try:
         part = part_in(raw)
         invite = operators_invite(part)
     except (ValueError, KeyError, RecursionError, msgspec.MsgspecError, AccessError) as error:
         raise _bad_answer("a syncer's part.json", type(error).__name__) from None  # it has secrets
     is_ours = (part.run, invite.run, part.name) == (run, run, SYNCER)
-    has_id = _RUN_ID.fullmatch(part.run_id) and invite.run_id == part.run_id
-    if not (is_ours and has_id and 0 <= part.port < 2**16):
+    has_valid_id = _RUN_ID.fullmatch(part.run_id) and invite.run_id == part.run_id
+    if not (is_ours and has_valid_id and 0 <= part.port < 2**16):
         raise _bad_answer(f"the syncer of run {run!r}", (part.run, part.name))
     return part
 

@@ -23,11 +23,12 @@ class EngineError(ValueError):
     If a command has failed, `output` has what it printed, and `exit_code` its exit code.
     """
 
-    retryable = False
+    retryable = False  # so the command exits with 2: the user has to fix the cause
 
     def __init__(self, message: str, output: str = "", exit_code: int | None = None) -> None:
         super().__init__(printable(message))
-        self.output, self.exit_code = printable(output), exit_code
+        self.output = printable(output)
+        self.exit_code = exit_code
 
 
 class NoModelError(EngineError):
@@ -38,7 +39,10 @@ class PartError(EngineError):
     """An error together with the names of the parts (sites or the syncer) and their place."""
 
     def __init__(self, names: str, on: str, error: EngineError) -> None:
-        self.names, self.who, self.why = names, f"{names} ({on})", str(error)
+        self.names = names
+        self.who = f"{names} ({on})"
+        """The names with their place, such as "site-a, site-b (ssh://me@box)"."""
+        self.why = str(error)
         super().__init__(f"{self.who}: {self.why}", error.output, error.exit_code)
 
 

@@ -10,13 +10,15 @@ that asks for a number of GPUs gets that many. The other sites ("-") divide the 
 
 A site that is alone on the machine and asks for nothing is left unchanged. A site that chooses GPUs
 in its own `env` keeps them, and the other sites avoid them as long as any GPU is free.
+
+A `Part` describes the syncer or one site. `part.table` has its settings from the run file.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -57,27 +59,35 @@ def share_gpus(parts: Sequence[Part], gpus: Gpus) -> list[Part]:
     """Return the parts (sites and syncer) with the variables that give each site its GPUs."""
     sites = [part for part in parts if not part.is_syncer]
     # Sites either choose GPUs in their `env`, ask for a number of GPUs, or do neither.
-    choosing = [site for site in sites if {CUDA, HIP} & site.table.env.keys()]
-    asking = [site for site in sites if site.table.num_gpus and site not in choosing]
-    others = [site for site in sites if site not in (*choosing, *asking)]
-    chosen = {gpu for site in choosing for gpu in gpus_of(site)}
-    free = [gpu for gpu in gpus.names if gpu not in chosen]
-    num_asked = sum(site.table.num_gpus for site in asking)
+    with_own_env = [site for site in sites if {CUDA, HIP} & site.table.env.keys()]
+    with_count = [site for site in sites if site.table.num_gpus and site not in with_own_env]
+    others = [site for site in sites if site not in (*with_own_env, *with_count)]
+    taken = {gpu for site in with_own_env for gpu in gpus_of(site)}
+    free = [gpu for gpu in gpus.names if gpu not in taken]
+    num_asked = sum(site.table.num_gpus for site in with_count)
     if num_asked > len(free):
-        names = ", ".join(site.name for site in asking)
+        names = ", ".join(site.name for site in with_count)
         raise EngineError(
             f"{num_asked} GPUs are needed for {names}, but it has {len(free)}: lower gpus"
         )
 
-    given: dict[str, Sequence[str]] = {}
-    if HIP in gpus.variables:  # the machine's own value would override a site's choice
-        given |= {site.name: gpus_of(site) for site in choosing}
-    for site in asking:
-        given[site.name], free = free[: site.table.num_gpus], free[site.table.num_gpus :]
+    gpus_by_site: dict[str, Sequence[str]] = {}
+    if HIP in gpus.variables:
+        # The machine's own HIP_VISIBLE_DEVICES would override a site's CUDA_VISIBLE_DEVICES, so
+        # the site's choice is written to both variables.
+        gpus_by_site |= {site.name: gpus_of(site) for site in with_own_env}
+    for site in with_count:
+        gpus_by_site[site.name] = free[: site.table.num_gpus]
+        free = free[site.table.num_gpus :]
     if len(sites) > 1 and gpus.names:
-        shares = _divided(free or gpus.names, len(others))
-        given |= {site.name: share for site, share in zip(others, shares, strict=True)}
-    return [_with_gpus(part, given, gpus.variables) for part in parts]
+        shares = _divided(free or gpus.names, len(others))  # if none is free, share all GPUs
+        gpus_by_site |= {site.name: share for site, share in zip(others, shares, strict=True)}
+    return [
+        _with_gpus(part, gpus_by_site[part.name], gpus.variables)
+        if part.name in gpus_by_site
+        else part
+        for part in parts
+    ]
 
 
 def _divided(gpus: Sequence[str], num_sites: int) -> list[Sequence[str]]:
@@ -92,10 +102,9 @@ def _divided(gpus: Sequence[str], num_sites: int) -> list[Sequence[str]]:
     return shares
 
 
-def _with_gpus(part: Part, given: Mapping[str, Sequence[str]], variables: Sequence[str]) -> Part:
-    if part.name not in given:
-        return part
-    env = part.table.env | dict.fromkeys(variables, ",".join(given[part.name]))
+def _with_gpus(part: Part, gpus: Sequence[str], variables: Sequence[str]) -> Part:
+    """A copy of the part in whose environment each of the `variables` selects these GPUs."""
+    env = part.table.env | dict.fromkeys(variables, ",".join(gpus))
     return msgspec.structs.replace(part, table=replace(part.table, env=env))
 
 

@@ -6,6 +6,13 @@ how any later command can tell that it is running.
 
 A *tied* part stops when the `atoll up` that started it exits, even after a crash: the part's
 standard input is a pipe from that process, and the part stops when the pipe closes.
+
+    in a part's folder    what it holds
+    start.sh, part.json   the script that runs the part, and its description (`node/part.py`)
+    lock, pid             the file lock, and the script's process ID
+    stamp                 the run's ID and a hash of the configuration that was started
+    ended                 the script's exit code, once it has exited
+    state.json            how the command is doing (`node/state.py`)
 """
 
 from __future__ import annotations
@@ -53,8 +60,10 @@ class Here(Engine):
         self.parts_to_tie: set[str] = set()
         """The names of the parts that should stop when this process exits."""
         self._tied: dict[str, subprocess.Popen[bytes]] = {}
+        """The processes of the tied parts that this engine has started, by name."""
         self._parts_folder = folder.root.absolute() / "up" / "here"
         self._num_sites = 1
+        """How many sites divide this machine's CPUs. `check` sets it."""
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes > 1 for part in parts):
@@ -66,13 +75,13 @@ class Here(Engine):
     def prepare(self, part: Part, work: bytes | None) -> None:
         home = self._parts_folder / part.name
         home.mkdir(0o700, parents=True, exist_ok=True)
-        self.folder.claims.mkdir(exist_ok=True)
+        self.folder.claims.mkdir(exist_ok=True)  # where sites record which output folders they use
         for name, body in part.to_files(None).items():
             replace_private(home / name, body)
         self._run_script(part, "check")
 
     def probe(self, part: Part) -> None:
-        if part.tunnel or part.is_relayed:
+        if part.tunnel or part.is_relayed:  # the site would reach the syncer through SSH
             self._run_script(part, "probe")
 
     def _run_script(self, part: Part, mode: str) -> None:
@@ -85,7 +94,8 @@ class Here(Engine):
             raise EngineError(last_line(done.stderr), done.stdout + done.stderr, done.returncode)
 
     def start(self, part: Part) -> None:
-        home, log = self._parts_folder / part.name, self.folder.log(part.name)
+        home = self._parts_folder / part.name
+        log = self.folder.log(part.name)
         is_tied = part.name in self.parts_to_tie
         log.parent.mkdir(parents=True, exist_ok=True)
         self._close_tie(part.name)
@@ -117,7 +127,7 @@ class Here(Engine):
         defaults = {} if part.is_syncer else {"OMP_NUM_THREADS": str(threads)}
         overrides = {
             "PATH": path,
-            "ATOLL_IN_PLACE": "1",
+            "ATOLL_IN_PLACE": "1",  # tells `start.sh` to run in the working folder, without a copy
             CLAIMS: str(self.folder.claims.absolute()),
         }
         return {**defaults, **os.environ, **overrides}
@@ -128,11 +138,12 @@ class Here(Engine):
             home = script.parent
             is_running = self._is_running(home.name)
             end = "running" if is_running else _text_or_empty(home / "ended").strip()
-            stamp, node = _text_or_empty(home / "stamp"), _text_or_empty(home / STATE)
-            found[home.name] = PartState.of_folder(stamp, end, node)
+            stamp = _text_or_empty(home / "stamp")
+            found[home.name] = PartState.of_folder(stamp, end, _text_or_empty(home / STATE))
         return found
 
     def _is_running(self, name: str) -> bool:
+        """Whether some process holds the part's file lock."""
         try:
             with (self._parts_folder / name / "lock").open() as lock:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -149,10 +160,11 @@ class Here(Engine):
         return ""
 
     def stop(self, name: str) -> None:
-        for number in (signal.SIGTERM, signal.SIGKILL):
+        for signal_number in (signal.SIGTERM, signal.SIGKILL):
             if self._is_running(name):
                 with suppress(ProcessLookupError, PermissionError, ValueError):
-                    os.killpg(int(_text_or_empty(self._parts_folder / name / "pid")), number)
+                    pid = int(_text_or_empty(self._parts_folder / name / "pid"))
+                    os.killpg(pid, signal_number)
             until_s = time.monotonic() + STOP_S
             while self._is_running(name) and time.monotonic() < until_s:
                 time.sleep(0.05)

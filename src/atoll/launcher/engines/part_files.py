@@ -40,7 +40,9 @@ class PartFiles:
     """One part's folder on one machine. Methods raise EngineError."""
 
     def __init__(self, shell: Shell, name: str) -> None:
-        self._shell, self._name = shell, name
+        self._shell = shell
+        self._name = name
+        """The part's name."""
 
     def new_files(self) -> list[PartFile]:
         """The regular files that were created or changed after the part's first setup."""
@@ -94,7 +96,9 @@ class PartFiles:
                 code, self._name, _names_for_xargs(file.path for file in targets)
             ) as output,
         ):
-            draft, copied = Path(drafts, "draft"), set()
+            # The stream has the files' contents back to back. Their listed sizes tell them apart.
+            draft = Path(drafts, "draft")
+            copied = set()
             for file, target in targets.items():
                 _save(output, file, draft)
                 if digest_of(draft) != digests[file]:

@@ -49,8 +49,10 @@ class Ray(Engine):
         super().__init__(on, run, folder)
         host, _, port = self.target.partition(":")
         self._host = "" if host == "auto" else host
+        """The head node. Empty for ray://auto, where this machine is itself in the cluster."""
         self._port = port or str(CLIENT_PORT)
         self._context: Any = None
+        """Ray's connection to the cluster; None until the first call."""
         self._lock = threading.Lock()
 
     @contextmanager
@@ -64,6 +66,7 @@ class Ray(Engine):
             with self._lock:  # Ray's client contexts aren't thread-safe
                 if self._context is None:
                     self._context = self._connect(ray)
+                # Entering a client's context selects its cluster: a run may use several clusters.
                 with self._context if self._host else nullcontext():
                     yield ray
         except EngineError:
@@ -77,6 +80,7 @@ class Ray(Engine):
 
     def _connect(self, ray: Any) -> Any:
         """Connect to the cluster, and return Ray's context."""
+        # Send the code of these modules along, because the cluster may not have Atoll installed.
         ray.cloudpickle.register_pickle_by_value(ray_actors)
         ray.cloudpickle.register_pickle_by_value(threads)
         quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
@@ -92,6 +96,7 @@ class Ray(Engine):
             answers.put(ray.init(address, namespace=namespace, allow_multiple=True, **quiet))
 
         # Now and then the head fails to start its server for a client, which then hangs forever.
+        # So each try runs in a thread that we can abandon.
         for _ in range(TRIES):
             threads.new_thread("ray", connect, on_crash=answers.put).start()
             with suppress(queue.Empty):
@@ -106,7 +111,7 @@ class Ray(Engine):
         if context is not None:
             context.disconnect()
 
-    def _ask(self, name: str, method: str, *arguments: object) -> Any:
+    def _call_actor(self, name: str, method: str, *arguments: object) -> Any:
         """Call a method of the part's actor, and return its result; None if there is no actor."""
         with self._ray() as ray:
             if name not in ray.util.list_named_actors():
@@ -116,13 +121,14 @@ class Ray(Engine):
 
     def _bundles(self, part: Part) -> list[dict[str, float]]:
         """The bundles of the part's placement group: the resources for each of its nodes."""
-        table, is_on_head = part.table, part.is_syncer and not part.has_store
+        settings = part.table  # the part's table in the run file
+        is_on_head = part.is_syncer and not part.has_store
         bundle = {HEAD: TINY_AMOUNT} if is_on_head else {"CPU": 1.0}
-        if table.num_gpus:
-            bundle["GPU"] = table.num_gpus
-        if table.gpu_kind:
-            bundle[f"accelerator_type:{table.gpu_kind}"] = TINY_AMOUNT
-        return [bundle | table.options] * table.nodes
+        if settings.num_gpus:
+            bundle["GPU"] = settings.num_gpus
+        if settings.gpu_kind:
+            bundle[f"accelerator_type:{settings.gpu_kind}"] = TINY_AMOUNT
+        return [bundle | settings.options] * settings.nodes
 
     def _nodes(self) -> list[Any]:
         with self._ray() as ray:
@@ -158,30 +164,31 @@ class Ray(Engine):
                     max_concurrency=4,
                 )
                 actor.remote(self.run, part.name, STOP_S)
-        self._ask(part.name, "prepare", part.to_files(work))
+        self._call_actor(part.name, "prepare", part.to_files(work))
 
     def start(self, part: Part) -> None:
-        self._ask(part.name, "start", self._bundles(part), part.stamp)
+        self._call_actor(part.name, "start", self._bundles(part), part.stamp)
 
     def fetch_raw_states(self) -> dict[str, PartState]:
         with self._ray() as ray:
             names = ray.util.list_named_actors()
         found = {}
         for name in names:
-            state = self._ask(name, "state")
+            state = self._call_actor(name, "state")
             if state:
-                phase, stamp, node = state
+                phase, stamp, state_json = state  # see `PartActor.state`
                 why = "for free nodes" if phase == "waiting" else ""
-                found[name] = PartState(phase, stamp, why, node_state_in(node))
+                found[name] = PartState(phase, stamp, why, node_state_in(state_json))
         return found
 
     def logs(self, name: str, num_lines: int) -> str:
-        return str(self._ask(name, "logs", num_lines) or "")
+        return str(self._call_actor(name, "logs", num_lines) or "")
 
     def stop(self, name: str) -> None:
-        self._ask(name, "stop")
+        self._call_actor(name, "stop")
 
     def remove(self, name: str) -> list[Leftover]:
+        """Delete the part's files on every node, since it may have run on any. Kill its actor."""
         nodes = self._nodes()
         with self._ray() as ray:
             from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -202,10 +209,12 @@ class Ray(Engine):
     # ------------------------------------------------------------ hosting the syncer
 
     def fetch_syncer_json(self) -> bytes | None:
-        raw: bytes | None = self._ask(SYNCER, "read", PART)
+        raw: bytes | None = self._call_actor(SYNCER, "read", PART)
         return raw
 
     def route_to_syncer(self, port: int, site: Engine) -> Address:
+        # A site outside this cluster takes the user's address of the head node. Inside the cluster,
+        # the head node may only be reachable at the address that Ray itself uses.
         if self._host and site is not self:
             return Address(self._host, port)
         head = next(node for node in self._nodes() if HEAD in node["Resources"])

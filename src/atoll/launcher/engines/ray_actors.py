@@ -23,6 +23,12 @@ from atoll.threads import new_thread
 
 POLL_S = 1.0
 KEPT_LINES = 5000
+MAX_READ_BYTES = 1 << 24
+"""The most output that one poll reads from a node's log."""
+DONE, NEEDS_USER = 0, 2
+"""The exit codes of `start.sh` after which a restart is pointless: the part has finished, or the
+user has to fix something.
+"""
 
 
 def run_bash(code: str) -> bytes:
@@ -40,7 +46,10 @@ class NodeActor:
         return str(ray.util.get_node_ip_address())
 
     def begin(self, run: str, name: str, files: dict[str, bytes], env: dict[str, str]) -> None:
-        """Write the part's files into `~/.atoll/RUN/NAME`, and start the script."""
+        """Write the part's files into `~/.atoll/RUN/NAME`, and start the script.
+
+        Call this before `poll`, which uses the attributes that are set here.
+        """
         import ray
 
         home = Path.home() / ".atoll" / run / name
@@ -57,13 +66,13 @@ class NodeActor:
         inherited["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
         self._state_file = home / "state.json"
         self._log = (home / "log").open("a+b")
-        self._read_bytes = self._log.tell()
+        self._log_offset = self._log.tell()
         self._process = subprocess.Popen(
-            ["bash", str(home / "start.sh"), "tied"],
+            ["bash", str(home / "start.sh"), "tied"],  # "tied": it stops when its stdin closes
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=self._log,
-            env=inherited | env | {"ATOLL_CAN_MOVE": "1"},
+            env=inherited | env | {"ATOLL_CAN_MOVE": "1"},  # we can restart it on another node
             start_new_session=True,
         )
 
@@ -76,8 +85,8 @@ class NodeActor:
         if has_to_stop:
             self._process.stdin.close()
         code = self._process.poll()
-        text = os.pread(self._log.fileno(), 1 << 24, self._read_bytes)
-        self._read_bytes += len(text)
+        text = os.pread(self._log.fileno(), MAX_READ_BYTES, self._log_offset)
+        self._log_offset += len(text)
         state = ""
         with suppress(OSError):
             state = self._state_file.read_text(encoding="utf-8")
@@ -88,12 +97,21 @@ class PartActor:
     """Restarts a part until it is done, and holds its files, its state and its recent log."""
 
     def __init__(self, run: str, name: str, stop_s: float) -> None:
-        self._run, self._name, self._stop_s = run, name, stop_s
+        self._run = run
+        self._name = name
+        self._stop_s = stop_s
+        """How long the nodes get to exit after they were told to stop."""
         self._files: dict[str, bytes] = {}
         self._lines: deque[str] = deque(maxlen=KEPT_LINES)
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self._phase, self._stamp, self._node_state = "stopped", "", ""
+        """Runs `_keep_running`. It writes the phase and the node's state, which `state` reads."""
+        self._phase = "stopped"
+        """One of "waiting", "running", "over", "failed" or "stopped", as in `PartState`."""
+        self._stamp = ""
+        """Identifies the configuration that was started. The actor only stores it for `state`."""
+        self._node_state = ""
+        """The text of the first node's `state.json`, which says how its command is doing."""
 
     def prepare(self, files: dict[str, bytes]) -> None:
         """Keep these files for the next start."""
@@ -115,7 +133,9 @@ class PartActor:
         """Keep the part running, on a node for each bundle of resources."""
         if self._thread is None or not self._thread.is_alive():
             self._stopping.clear()
-            self._phase, self._stamp, self._node_state = "running", stamp, ""
+            self._phase = "running"
+            self._stamp = stamp
+            self._node_state = ""
             self._thread = new_thread(
                 "keep", lambda: self._keep_running(bundles), on_crash=self._crashed
             )
@@ -132,11 +152,11 @@ class PartActor:
         self._phase = "stopped"
 
     def _keep_running(self, bundles: list[dict[str, float]]) -> None:
+        """Reserve nodes and run the script, again and again, until it ends for good or `stop`."""
         import ray
 
         code = None
-        # Exit code 0 means that the part is done, and 2 that a restart won't help.
-        while code not in (0, 2) and not self._stopping.wait(POLL_S):
+        while code not in (DONE, NEEDS_USER) and not self._stopping.wait(POLL_S):
             group = ray.util.placement_group(bundles, "STRICT_SPREAD")
             try:
                 while not group.wait(5 * POLL_S) and not self._stopping.is_set():
@@ -147,7 +167,8 @@ class PartActor:
                 self._lines.append(f"atoll: a node is lost ({error}); starting again\n")
             finally:
                 ray.util.remove_placement_group(group)  # this also ends the NodeActors
-        self._phase = {0: "over", 2: "failed"}.get(code, "stopped")  # type: ignore[arg-type]
+        final_phases: dict[int | None, str] = {DONE: "over", NEEDS_USER: "failed"}
+        self._phase = final_phases.get(code, "stopped")
 
     def _run_on(self, group: Any, bundles: list[dict[str, float]]) -> int | None:
         """Run the script once on all nodes of a placement group, and return its exit code."""
@@ -173,15 +194,17 @@ class PartActor:
     def _poll_until_exit(self, nodes: list[Any]) -> int | None:
         """Collect the nodes' output until all have exited. If one fails, stop the others.
 
-        Returns 2 if any node has exited with 2, and otherwise the first node's exit code.
+        Returns `NEEDS_USER` if any node has exited with that code, and otherwise the first node's
+        exit code. That is None if the node hasn't exited within `_stop_s` of being told to stop.
         """
         import ray
 
-        codes: list[int | None] = [None]
+        codes: list[int | None] = [None]  # each node's exit code; None while it is running
         until_s = float("inf")
         while None in codes and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            has_to_stop = self._stopping.is_set() or any(codes)
+            has_failed = any(code not in (None, DONE) for code in codes)
+            has_to_stop = self._stopping.is_set() or has_failed
             if has_to_stop:
                 until_s = min(until_s, time.monotonic() + self._stop_s)
             polls = ray.get([node.poll.remote(has_to_stop) for node in nodes])
@@ -189,4 +212,4 @@ class PartActor:
             self._node_state = states[0]
             for output in reversed(outputs):  # the first node's lines come last
                 self._lines.extend(output.splitlines(keepends=True))
-        return 2 if 2 in codes else codes[0]
+        return NEEDS_USER if NEEDS_USER in codes else codes[0]

@@ -5,6 +5,9 @@ Before the caller's code runs, `$run` and `$part` are set to the run's and the p
 
 Code and data travel on standard input, separated by a zero byte (`read_code.sh`). That way no
 secret shows in `ps`, and it doesn't matter which login shell the user has.
+
+The user may choose a `folder` for a part, such as `/data` on a larger disk. Then the part's files
+are in `/data/atoll-RUN-PART`, and `~/.atoll/RUN/PART` is a link to that folder.
 """
 
 from __future__ import annotations
@@ -42,16 +45,19 @@ class Shell:
     """One machine. `login` is [USER@]HOST[:PORT], or empty for this machine."""
 
     def __init__(self, login: str, run: str, folder: RunFolder) -> None:
-        self.login, self._run, self._folder = login, run, folder
+        self.login = login
+        self._run = run
+        self._folder = folder
         self._chosen_folders = folder.chosen_folders / f"at-{login}"
-        self.to: list[str] = []
+        """A local folder with a file PART.folder for each part whose `folder` the user has set."""
+        self.ssh_args: list[str] = []
         """The destination, as arguments for `ssh`; empty for this machine."""
         if login:
             found = _LOGIN.fullmatch(login)
             if found is None:
                 raise SettingsError(f"{login!r}: write HOST, USER@HOST or USER@HOST:PORT")
             port = ["-p", found["port"]] if found["port"] else []
-            self.to = [*port, found["login"]]
+            self.ssh_args = [*port, found["login"]]
 
     def run(self, code: str, name: str = "", data: bytes = b"", is_slow: bool = False) -> str:
         """Run Bash code for the part `name`, with `data` as its input, and return its output.
@@ -59,6 +65,7 @@ class Shell:
         Raises EngineError if the code fails. With `is_slow`, there is no time limit.
         """
         done = call(self._command, self._input(code, name, data), None if is_slow else CALL_S)
+        # If the line `BEGIN` is missing, our code never ran, so the login must have failed.
         _, has_begun, output = done.stdout.partition(f"{BEGIN}\n")
         self._raise_if_failed(done.returncode if has_begun else SSH_FAILED, output, done.stderr)
         return output
@@ -92,8 +99,8 @@ class Shell:
     def _command(self) -> list[str]:
         # A login shell sets up the PATH as the user knows it.
         read_code = one_line("read_code.sh")
-        remote = [*SSH, *self.to, f"bash -lc {quote(read_code)}"]
-        return remote if self.to else ["bash", "-c", read_code]
+        remote = [*SSH, *self.ssh_args, f"bash -lc {quote(read_code)}"]
+        return remote if self.ssh_args else ["bash", "-c", read_code]
 
     def _input(self, code: str, name: str, data: bytes) -> bytes:
         """Everything to send on standard input: our preamble, the code, a zero byte, the data."""
@@ -113,7 +120,10 @@ class Shell:
             )
 
     def _stamp_pattern(self, *more_ids: str) -> str:
-        """A regular expression for this run's `stamp` files, which begin with the run's ID."""
+        """A regular expression that recognizes this run's folders on the machine.
+
+        Each part's folder has a file `stamp`, whose text begins with the ID of its run.
+        """
         return f"^({'|'.join([*self._folder.run_ids, *more_ids])})-"
 
     def _candidate_folders(self, chosen: str, name: str) -> list[str]:
@@ -123,7 +133,7 @@ class Shell:
 
     def _raise_if_failed(self, exit_code: int, output: str, errors: str) -> None:
         if exit_code == SSH_FAILED:
-            why, command = last_line(errors), f"`ssh {' '.join(self.to)}`"
+            why, command = last_line(errors), f"`ssh {' '.join(self.ssh_args)}`"
             fix = f"make {command} work without a password or a question"
             if "connect to host" in why:
                 fix = f"check that it is on, and that {command} reaches it"
@@ -135,13 +145,16 @@ class Shell:
     def prepare(self, part: Part, work: bytes | None) -> None:
         """Upload a part's files, and run its setup. `work` is the packed working folder."""
         candidates = []
-        if part.table.folder:  # ~/.atoll/RUN/PART then links to a folder in there
+        chosen = part.table.folder  # the part's `folder` in the run file; usually empty
+        if chosen:
             self._chosen_folders.mkdir(parents=True, exist_ok=True)
-            write_whole(self._chosen_folders / f"{part.name}.folder", part.table.folder)
-            candidates = self._candidate_folders(part.table.folder, part.name)
-        files, digest = part.to_files(work), ""
-        if part.brought:
-            files[f"{PACKAGES}/atoll.tgz"], digest = own_package()
+            write_whole(self._chosen_folders / f"{part.name}.folder", chosen)
+            candidates = self._candidate_folders(chosen, part.name)
+        files = part.to_files(work)
+        digest = ""
+        if part.brought:  # the part comes with a copy of Atoll, so the machine needs none
+            archive, digest = own_package()
+            files[f"{PACKAGES}/atoll.tgz"] = archive
         pattern = self._stamp_pattern(part.run_id)
         code = function_call(
             "folders.sh", "prepare_part", part.run_id, pattern, digest, *candidates

@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from atoll.common.protocol.private import replace_private
+from atoll.common.protocol.site import TOLD_TO_STOP
 from atoll.core.settings import SettingsError
 from atoll.launcher import scripts
 from atoll.launcher.config.run_folder import RunFolder
@@ -25,6 +26,7 @@ from atoll.launcher.engines import Engine, label_of
 from atoll.launcher.engines.answers import Leftover
 from atoll.launcher.engines.calls import CALL_S, EngineError, call, last_line, printable
 from atoll.launcher.node.part import Part, PartState, script_of
+from atoll.launcher.node.restarts import KEEPS_FAILING
 
 OWN_ENGINES = {"slurm": "slurm", "ssh": "ssh", "k8s": "k8s", "kubernetes": "k8s"}
 """Maps SkyPilot's shared clusters to the engine to use instead. With SkyPilot, other users of those
@@ -34,14 +36,17 @@ NO_JOBS = "No in-progress managed jobs"
 """What SkyPilot prints if its controller for managed jobs isn't running."""
 WAITING = ("PENDING", "SUBMITTED", "STARTING", "RECOVERING")
 RUNNING = ("RUNNING", "WINDING_DOWN", "CANCELLING")
+"""The statuses of a managed job that hasn't ended. Any other status means that it has."""
 CANCEL_S = 600.0
+"""How long to wait for a cancelled managed job to end."""
 
 
 class Sky(Engine):
     """Runs parts through the `sky` command. `Engine` documents the methods."""
 
     poll_s = 15.0
-    can_keep_run_log = sees_folders = False
+    can_keep_run_log = False  # a machine's disk is deleted with its managed job
+    sees_folders = False
     supported_keys = ("image", "options")
 
     def __init__(self, on: str, run: str, folder: RunFolder) -> None:
@@ -53,6 +58,7 @@ class Sky(Engine):
             )
         self._prefix = f"atoll.{label_of(run, 30)}."
         self._work: dict[str, bytes | None] = {}
+        """The packed working folder of each part, which `prepare` keeps for `start`."""
 
     def _sky(self, *words: str, limit_s: float | None = 5 * CALL_S) -> str:
         done = call(["sky", *words], limit_s=limit_s)
@@ -64,18 +70,20 @@ class Sky(Engine):
 
     def task(self, part: Part, files: str) -> dict[str, Any]:
         """The SkyPilot task for a part. `files` is a local folder with the part's files."""
-        table = part.table
+        settings = part.table  # the part's table in the run file
         resources = {
             "infra": self.target,
-            "accelerators": table.gpus if table.num_gpus else "",
-            "image_id": table.image and f"docker:{table.image}",
-            "use_spot": table.spot,
-            "job_recovery": {"recover_on_exit_codes": [1, 75]},
+            "accelerators": settings.gpus if settings.num_gpus else "",
+            "image_id": f"docker:{settings.image}" if settings.image else "",
+            "use_spot": settings.spot,
+            # After these exit codes, SkyPilot starts the part again, perhaps on another machine.
+            "job_recovery": {"recover_on_exit_codes": [KEEPS_FAILING, TOLD_TO_STOP]},
         }
         return {
             "name": f"{self._prefix}{part.name}" + (f".{part.stamp}" if part.run_id else ""),
-            "num_nodes": table.nodes,
-            "resources": {key: value for key, value in resources.items() if value} | table.options,
+            "num_nodes": settings.nodes,
+            "resources": {key: value for key, value in resources.items() if value}
+            | settings.options,
             "file_mounts": {"~/.atoll/files": files},
             "run": scripts.program("sky_task.sh"),
         }
@@ -120,19 +128,21 @@ class Sky(Engine):
         jobs, _ = json.JSONDecoder().raw_decode(text[start:])
         ours = [job for job in jobs if (job["job_name"] or "").startswith(self._prefix)]
         ours.sort(key=lambda job: job["job_id"])
-        return {job["job_name"].split(".")[2]: job for job in ours}
+        return {job["job_name"].split(".")[2]: job for job in ours}  # atoll.RUN.PART.STAMP
 
     def fetch_raw_states(self) -> dict[str, PartState]:
         found = {}
         for name, job in self._managed_jobs().items():
-            status, stamp = job["status"], job["job_name"].rpartition(".")[2]
+            status = job["status"]
+            stamp = job["job_name"].rpartition(".")[2]
+            run_id = stamp.partition("-")[0]
             if status in WAITING:
                 found[name] = PartState("waiting", stamp, f"for machines ({status.lower()})")
             elif status in RUNNING:
                 found[name] = PartState("running", stamp)
             # SkyPilot lists managed jobs forever. An ended one may be from an earlier run with the
             # same name, so it only counts if its stamp has this run's ID.
-            elif stamp.partition("-")[0] == self.folder.run_id and status != "CANCELLED":
+            elif run_id == self.folder.run_id and status != "CANCELLED":
                 found[name] = PartState("over" if status == "SUCCEEDED" else "failed", stamp)
         return found
 

@@ -6,6 +6,9 @@ here through tunnels (`node/tunnel.py`). `ShellEngine` has what this engine shar
 A part's processes have the part's folder in their environment. That is how they are found again,
 even if their parent was killed (`ssh.sh`). After a reboot, cron or systemd starts the part again
 (`reboot.sh`).
+
+`function_call("ssh.sh", "start_part", ...)` builds the Bash code that calls a function from one of
+the scripts in `launcher/scripts/`. A `Shell` then runs that code on one machine.
 """
 
 from __future__ import annotations
@@ -48,11 +51,13 @@ class ShellEngine(Engine):
     def __init__(self, on: str, run: str, folder: RunFolder, logins: Sequence[str]) -> None:
         super().__init__(on, run, folder)
         self._shells = [Shell(login, run, folder) for login in logins]
+        """A shell on each machine, in the order of the nodes' ranks."""
         self._first_shell = self._shells[0]
+        """The shell on the machine with rank 0. A syncer at this place runs there."""
 
     def prepare(self, part: Part, work: bytes | None) -> None:
-        for node in self._shells:
-            node.prepare(part, work)
+        for shell in self._shells:
+            shell.prepare(part, work)
 
     def probe(self, part: Part) -> None:
         """Test the connection to the syncer. Slurm tests from the login node, to skip the queue."""
@@ -68,11 +73,11 @@ class ShellEngine(Engine):
         return has_proxy or bool(host_keys_in(output) & host_keys_in(tunnel.host_keys))
 
     def forwards_from_sites(self, port: int) -> list[list[str]]:
-        remote = [node for node in self._shells if node.to]
-        return [[*SSH, *listening(port), *node.to, wait_for_beats()] for node in remote]
+        remote = [shell for shell in self._shells if shell.ssh_args]
+        return [[*SSH, *listening(port), *shell.ssh_args, wait_for_beats()] for shell in remote]
 
     def copy_command(self, folder: str) -> str:
-        *port_option, login = self._first_shell.to or [""]
+        *port_option, login = self._first_shell.ssh_args or [""]  # such as -p 2222 me@box
         if not login or len(self._shells) > 1:
             return ""
         scp_port = ["-P", port_option[1]] if port_option else []
@@ -80,13 +85,13 @@ class ShellEngine(Engine):
 
     def logs(self, name: str, num_lines: int) -> str:
         code = function_call("folders.sh", "print_log", num_lines)
-        return "".join(node.run(code, name) for node in reversed(self._shells))
+        return "".join(shell.run(code, name) for shell in reversed(self._shells))
 
     def files(self, name: str) -> list[PartFiles]:
-        return [PartFiles(node, name) for node in self._shells]
+        return [PartFiles(shell, name) for shell in self._shells]
 
     def remove(self, name: str) -> list[Leftover]:
-        return [left for node in self._shells for left in node.remove(name)]
+        return [left for shell in self._shells for left in shell.remove(name)]
 
     def fetch_syncer_json(self) -> bytes | None:
         return self._first_shell.read(function_call("folders.sh", "print_part_json"), SYNCER)
@@ -107,33 +112,38 @@ class Ssh(ShellEngine):
         super().__init__(on, run, folder, [login or "?" for login in logins])
         self.num_machines = len(logins)
         self.syncer_on = f"ssh://{self._first_shell.login}"
-        self._comment = f"atoll:{run}"
+        self._key_comment = f"atoll:{run}"
         """Ends the run's line in `authorized_keys`, so that `remove` can find that line."""
 
     def check(self, parts: Sequence[Part]) -> list[Part]:
         if any(part.table.nodes != len(self._shells) for part in parts):
             raise EngineError("name one machine for each node, as in ssh://me@a,me@b")
-        gpus_of_nodes = [Gpus.listed_in(node.run(program("list_gpus.sh"))) for node in self._shells]
+        gpus_of_nodes = [
+            Gpus.listed_in(shell.run(program("list_gpus.sh"))) for shell in self._shells
+        ]
         return share_gpus(parts, min(gpus_of_nodes, key=lambda gpus: len(gpus.names)))
 
     def prepare(self, part: Part, work: bytes | None) -> None:
         super().prepare(part, work)
-        if part.public_key:
-            line = authorized_line(part.public_key, part.port, self._comment)
+        if part.public_key:  # only a syncer has one: it lets the sites open their tunnels
+            line = authorized_line(part.public_key, part.port, self._key_comment)
             self._first_shell.run(function_call("ssh.sh", "authorize_key", line))
 
     def start(self, part: Part) -> None:
-        master = self._server[0] if len(self._shells) > 1 else ""
-        for rank, node in enumerate(self._shells):
-            variables = [f"NODE_RANK={rank}", f"MASTER_ADDR={master}"] if master else []
+        # The stamp identifies the part's configuration. It is saved in the part's folder, so that a
+        # later `atoll up` can tell whether the running part is outdated.
+        has_several_nodes = len(self._shells) > 1
+        master = self._server_host if has_several_nodes else ""
+        for rank, shell in enumerate(self._shells):
+            variables = [f"NODE_RANK={rank}", f"MASTER_ADDR={master}"] if has_several_nodes else []
             at_boot = function_call("reboot.sh", "enable_start_at_boot", part.stamp, *variables)
             now = function_call("ssh.sh", "start_part", part.stamp, *variables)
-            node.run(at_boot + now, part.name)
+            shell.run(at_boot + now, part.name)
 
     def fetch_raw_states(self) -> dict[str, PartState]:
         found: dict[str, PartState] = {}
-        for node in self._shells:
-            listing = node.run(function_call("ssh.sh", "list_ssh_parts"))
+        for shell in self._shells:
+            listing = shell.run(function_call("ssh.sh", "list_ssh_parts"))
             for name, state in folders_in(listing).items():
                 # Use the first node's state, unless another node has ended: a site needs them all.
                 if name not in found or (found[name].is_active and not state.is_active):
@@ -145,13 +155,13 @@ class Ssh(ShellEngine):
         wait = function_call("ssh.sh", "wait_then_kill_part", STOP_S)
         disable = function_call("reboot.sh", "disable_start_at_boot")
         for code in (tell, wait, disable):  # tell all nodes before waiting for any
-            for node in self._shells:
-                node.run(code, name, is_slow=code is wait)
+            for shell in self._shells:
+                shell.run(code, name, is_slow=code is wait)
 
     def remove(self, name: str) -> list[Leftover]:
         if name == SYNCER:
-            ending = f" {self._comment}$".replace(".", r"\.")
-            self._first_shell.run(function_call("ssh.sh", "revoke_keys", ending))
+            line_pattern = f" {self._key_comment}$".replace(".", r"\.")
+            self._first_shell.run(function_call("ssh.sh", "revoke_keys", line_pattern))
         return super().remove(name)
 
     # ------------------------------------------------------------ hosting the syncer
@@ -161,12 +171,19 @@ class Ssh(ShellEngine):
         """The first machine's address and SSH port, as that machine sees them."""
         return server_in(self._first_shell.run('echo "$SSH_CONNECTION"'))
 
+    @property
+    def _server_host(self) -> str:
+        host, _port = self._server
+        return host
+
     @cached_property
     def _tunnel(self) -> SshTunnel:
         """How sites can log in to the first machine: the user, the routes and the host keys."""
-        lines = call(["ssh", "-T", "-G", *self._first_shell.to]).stdout.splitlines()
-        config = dict(line.partition(" ")[::2] for line in lines)
-        # A site in the same private network may only know the machine's own address.
+        # `ssh -G` prints the user's configuration for this host, with one "KEY VALUE" on each line.
+        lines = call(["ssh", "-T", "-G", *self._first_shell.ssh_args]).stdout.splitlines()
+        config = {key: value for key, _, value in (line.partition(" ") for line in lines)}
+        # A route is a host and a port. The first is the route that the user's `ssh` takes. The
+        # second is the machine's own address, for a site in the same private network.
         routes = dict.fromkeys([(config["hostname"], int(config["port"])), self._server])
         # The first route may lead through a gateway with its own keys, so accept those too.
         keys = host_keys_in(self._first_shell.run(function_call("ssh.sh", "print_host_keys")))
@@ -174,14 +191,18 @@ class Ssh(ShellEngine):
         return SshTunnel(config["user"], tuple(routes), "\n".join(sorted(keys)))
 
     def _accepted_keys(self, config: Mapping[str, str]) -> set[str]:
-        """The host keys that the user's own `ssh` accepts. `config` is the output of `ssh -G`."""
+        """The host keys that the user's own `ssh` accepts. `config` is the output of `ssh -G`.
+
+        This logs in once, so that `ssh` records the key, and then searches the known-hosts files.
+        """
         host, port = config["hostname"], config["port"]
         name = config.get("hostkeyalias") or (host if port == "22" else f"[{host}]:{port}")
-        own = config.get("userknownhostsfile", "")
+        user_files = config.get("userknownhostsfile", "")
         with NamedTemporaryFile() as new:
             # ssh adds a new key to the first file in this list. The user's own may be /dev/null.
-            call([*SSH, f"-oUserKnownHostsFile={new.name} {own}", *self._first_shell.to, "true"])
-            files = f"{new.name} {own} {config.get('globalknownhostsfile', '')}".split()
+            option = f"-oUserKnownHostsFile={new.name} {user_files}"
+            call([*SSH, option, *self._first_shell.ssh_args, "true"])
+            files = f"{new.name} {user_files} {config.get('globalknownhostsfile', '')}".split()
             searches = (
                 ["ssh-keygen", "-F", name, "-f", str(Path(file).expanduser())] for file in files
             )
@@ -191,15 +212,17 @@ class Ssh(ShellEngine):
         return Address(LOOPBACK, port) if site.on == self.on else self._tunnel
 
     def is_reached_by(self, site: Engine) -> bool:
-        return site.syncer_on == self.on or site.can_reach(self._tunnel)
+        # A site is on this very machine, or on a Slurm cluster with this machine as its login node.
+        is_next_to_syncer = site.syncer_on == self.on
+        return is_next_to_syncer or site.can_reach(self._tunnel)
 
     def forward_to_syncer(self, local_port: int, port: int) -> list[str]:
-        return [*SSH, *forwarding(local_port, port), *self._first_shell.to, WAIT_FOR_STDIN]
+        return [*SSH, *forwarding(local_port, port), *self._first_shell.ssh_args, WAIT_FOR_STDIN]
 
     @contextmanager
     def reach(self, port: int) -> Iterator[Address]:
         # Prefer the syncer's own port number, so that commands such as `atoll remove` can use the
         # tunnel too. With ssh://localhost, the syncer itself listens on that port.
-        local = free_port() if is_loopback(self._server[0]) else free_port(port)
+        local = free_port() if is_loopback(self._server_host) else free_port(port)
         with Forward([self.forward_to_syncer(local, port)]):
             yield Address(LOOPBACK, local)
