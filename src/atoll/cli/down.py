@@ -5,7 +5,8 @@ finds the run from the command's arguments, and prints the results. `atoll logs`
 `atoll up --new` reuse `launched_run` and `take_down`.
 
 A *part* is the run's syncer (its coordinator) or one of its training sites. A *place* is where a
-part runs, such as `ssh://me@box`; variables called `on` hold a place.
+part runs, such as `ssh://me@box`; variables called `on` hold a place. In a `FoundRun`, `found`
+has the parts at each place that has answered, and `left` the error of each place that hasn't.
 """
 
 from __future__ import annotations
@@ -96,6 +97,8 @@ def launched_run(
     """
     name = run
     places = [site.strip().partition(" ")[0] for site in sites or ()]  # --site 'PLACE ARGS'
+    # `root` is the run's folder, if one exists. A run file is only read if there is no such folder,
+    # or if the user has passed a file.
     candidates = [directory] if directory else [folder_named(run).root, Path(run)]
     root = next((root for root in candidates if RunFolder(root).invite.exists()), None)
     run_file = file_of_run(run, directory) if root is None or Path(run).is_file() else None

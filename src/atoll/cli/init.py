@@ -83,13 +83,13 @@ def init(
     with whole_folder(directory, "`atoll init OTHER_FOLDER`") as new_folder:
         text = run_file_text(
             name,
-            public.port,
-            _listen_host(public),
-            num_sites,
-            tokens,
-            steps,
-            standby_address,
-            recipe,
+            port=public.port,
+            host=_listen_host(public),
+            learners=num_sites,
+            tokens=tokens,
+            steps=steps,
+            standby=standby_address,
+            recipe=recipe,
         )
         (new_folder / run_file_name(name)).write_text(text, encoding="utf-8")
         try:

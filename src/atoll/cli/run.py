@@ -101,11 +101,11 @@ def run(
         command = _fill_placeholders(command, found_invite)
     line = CommandLine(command, leave_s=leave_s, start_s=start_s, keeps_stdout=as_json)
     program = SiteProgram(line, found_invite, place, name, checkpoint)
-    code, why, *_ = Supervisor(program, Restarts(may_move=True), StateFile()).run()
-    print(f"atoll: {name}: {why}", file=sys.stderr)
+    reason = Supervisor(program, Restarts(may_move=True), StateFile()).run()
+    print(f"atoll: {name}: {reason.why}", file=sys.stderr)
     if as_json:
-        print_json({"command": "run", "name": name, "code": code, "why": why})
-    raise typer.Exit(code)
+        print_json({"command": "run", "name": name, "code": reason.code, "why": reason.why})
+    raise typer.Exit(reason.code)
 
 
 def _fill_placeholders(command: list[str], invite: Invite) -> list[str]:

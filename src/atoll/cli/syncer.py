@@ -73,36 +73,21 @@ def syncer(
     RunFolder(directory or run_file.parent).check_version()  # first: old settings may be invalid
     run = read_settings(run_file, run_file.stem)
     folder = _folder_of_run(run_file, directory or run_file.parent)
-    is_first_start = not folder.resolved.exists()
-    if is_first_start and standby and not folder.is_shared:
-        raise SettingsError(
-            f"no run has started in {folder.root}: start its syncer first, without --standby"
-        )
-
-    if is_first_start:
-        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
-        if not standby:
-            print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
-    else:
-        if (host or port) and not (standby or folder.is_shared):
-            _refuse_second_syncer(folder)
-        requested, run = run, folder.resume(run)
-        for sentence in ignored_changes(run, requested):
-            print(sentence, file=sys.stderr)
-
     if standby:
-        port = port or (0 if folder.is_shared else _standby_port(run))
-    if not (as_json or standby):
-        print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
-    service = run.service
-    service = replace(service, host=host or service.host, port=port or service.port)
-    if not (standby or folder.is_shared):
-        _warn_if_port_differs(folder, service.port)
+        run = _prepare_standby(folder, run, host, port)
+    else:
+        run = _prepare_active(folder, run, host, port, as_json)
+
     # A standby may start while the store is down, so don't ask the store whether the run is new.
     options = folder.syncer_options(new=not standby and folder.is_new)
     options = replace(options, placement=os.environ.get(site.PLACEMENT, ""))
-    after_s = takeover_after if standby else 0.0
-    process = SyncerProcess(replace(run, service=service), options, as_json, after_s, watch_stdin)
+    process = SyncerProcess(
+        run,
+        options,
+        speaks_json=as_json,
+        takeover_after_s=takeover_after if standby else 0.0,
+        watches_stdin=watch_stdin,
+    )
     code = process.run()
 
     status = Status()
@@ -115,6 +100,65 @@ def syncer(
     elif code == STOPPED and not (as_json or standby):
         print(f"run {run.name!r} isn't over: use the same command to resume it", file=sys.stderr)
     raise typer.Exit(code)
+
+
+def _prepare_active(
+    folder: RunFolder, run: SyncerSettings, host: str, port: int, as_json: bool
+) -> SyncerSettings:
+    """Begin or resume the run, and return the settings for a syncer that serves it right away.
+
+    `host` and `port` are the command's options; "" and 0 mean that they weren't passed.
+    """
+    sites_connect_directly = not folder.is_shared
+    if _has_started(folder):
+        if sites_connect_directly and (host or port):
+            _refuse_second_syncer(folder)
+        run = _resume_run(folder, run)
+    else:
+        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
+        print(f"run {run.name!r} is starting; its invite is {folder.invite}", file=sys.stderr)
+    if not as_json:
+        print(f"to watch the run: atoll watch {folder.root} --open", file=sys.stderr)
+    run = _with_address(run, host, port)
+    if sites_connect_directly:
+        _warn_if_port_differs(folder, run.service.port)
+    return run
+
+
+def _prepare_standby(
+    folder: RunFolder, run: SyncerSettings, host: str, port: int
+) -> SyncerSettings:
+    """Return the settings for a standby. `host` and `port` are as for `_prepare_active`."""
+    if _has_started(folder):
+        run = _resume_run(folder, run)
+    elif folder.is_shared:  # the standby's copy of the folder may predate the run's start
+        run = _begin_run(folder, run, host or run.service.host, port or run.service.port)
+    else:
+        raise SettingsError(
+            f"no run has started in {folder.root}: start its syncer first, without --standby"
+        )
+    if not port and not folder.is_shared:
+        port = _standby_port(run)
+    return _with_address(run, host, port)
+
+
+def _has_started(folder: RunFolder) -> bool:
+    """Whether a syncer has saved the run's settings in this folder."""
+    return folder.resolved.exists()
+
+
+def _resume_run(folder: RunFolder, requested: SyncerSettings) -> SyncerSettings:
+    """Return the settings with which the run continues, and say which edits are ignored."""
+    run = folder.resume(requested)
+    for sentence in ignored_changes(run, requested):
+        print(sentence, file=sys.stderr)
+    return run
+
+
+def _with_address(run: SyncerSettings, host: str, port: int) -> SyncerSettings:
+    """The settings, with the address to listen on overridden by `host` and `port`, if given."""
+    service = replace(run.service, host=host or run.service.host, port=port or run.service.port)
+    return replace(run, service=service)
 
 
 def _settings_file_in(folder: RunFolder) -> Path:

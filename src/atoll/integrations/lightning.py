@@ -56,11 +56,13 @@ class AtollCallback(Callback):
         self._undo = ExitStack()
         """Undoes what was changed in the script's own objects."""
         self._has_stepped = False
+        """Whether any optimizer has stepped during the current batch."""
         self._config_steps = self._config_epochs = 0
         """The length in the config, in steps and in epochs; 0 if it has none."""
         self._resumed_at = (0, 0)
         """The epoch and step of the checkpoint that was loaded."""
         self._shared_loaders: object = None
+        """The trainer's combined loader whose data was last divided with the other sites."""
         self._epoch_schedulers: list[Any] = []
         """The schedulers that count epochs and follow the run's progress."""
         self._val_check_batch: Any = None
@@ -201,11 +203,15 @@ class AtollCallback(Callback):
         if epoch is None or trainer.check_val_every_n_epoch is None or not interval:
             return
         num_batches = _num_batches(trainer)
+        # `done` is the run's position in this epoch, in the batches of one machine. With 1,000
+        # batches and the run at epoch 2.25, it is 250. Only the last batch completes the epoch.
         done = min(num_batches - 1, (epoch - trainer.current_epoch) * num_batches)
         if trainer.fit_loop.epoch_loop.batch_progress.is_last_batch or batch_idx + 1 == num_batches:
             done = num_batches
         is_due = done // interval > self._num_validations
         self._num_validations = max(self._num_validations, done // interval)
+        # Lightning validates if `batch_idx + 1` is a multiple of `val_check_batch`. So the first
+        # value triggers a validation now, and the second prevents one.
         trainer.val_check_batch = batch_idx + 1 if is_due else batch_idx + 2
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

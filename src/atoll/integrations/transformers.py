@@ -76,6 +76,7 @@ class AtollCallback(TrainerCallback):
         self._undo = ExitStack()
         """Restores the original gradient accumulation in the Trainer's arguments."""
         self._loss: Any = None
+        """The sum of the micro-batches' losses in the current step; None before the first."""
         _patch_trainer_class()
 
     @property
@@ -106,8 +107,11 @@ class AtollCallback(TrainerCallback):
         if assignment.reading != "own":
             args.ignore_data_skip = True  # the run knows which samples have been read
         self._wrap_methods(trainer)
-        longer = copy(args)  # a stream's epoch is as long as the training
-        longer.max_steps *= assignment.division if args.max_steps > 0 else 1
+        # For a stream without a length, the Trainer makes an epoch `max_steps` steps long. This
+        # site needs `division` smaller steps for each step of the config, so lengthen that epoch.
+        longer = copy(args)
+        if args.max_steps > 0:
+            longer.max_steps *= assignment.division
         return (ENDLESS, *values_for(longer)[1:-1], self._config_steps)
 
     def _wrap_methods(self, trainer: Trainer) -> None:

@@ -10,6 +10,9 @@ joined the run exits with 0. So each training process reports a typed *outcome*
     Refused     any                    exits with 2, and prints the reason
     Crashed     1                      starts the command again, unless `after_failure` gives up
 
+Exit code 2 is `site.MISTAKE`: the user has to fix something. 75 is `site.TOLD_TO_STOP`. An
+*attempt* is one start of the command.
+
 This module reads no clock and does no I/O, so simulated tests run the same decisions.
 """
 
@@ -169,19 +172,24 @@ def after_attempt(
     """
     outcome, has_succeeded = attempt.outcome, attempt.exit_code == 0
     match outcome:
+        # The run won't admit this site, for example because its model differs.
         case Refused(why, problem):
             return ExitReason(site.MISTAKE, why, encoded_problem=problem)
+        # The run is suspended, or has stopped this site because its work isn't merged.
         case SentHome(why, problem):
             return ExitReason(site.MISTAKE, why, is_sent_home=True, encoded_problem=problem)
         case RunEnded() if has_succeeded:
             return RUN_IS_OVER
+        # After a stop signal, any error below is probably caused by that signal.
         case _ if attempt.is_stopped:
             return ExitReason(site.TOLD_TO_STOP, "it was told to stop, and has left the run")
         case RunEnded():
             why = f"the run is over, but then the command {attempt.ending}"
             return ExitReason(site.MISTAKE, explain(problems.ModelNotSaved(why), audience))
+        # The script's loop has reached its own end, while other sites may still train.
         case PartDone(ends_run=True) if has_succeeded:
             return ExitReason(0, "the command has finished. The run ends when all sites have")
+        # The script has failed after its loop. A restart would train everything again.
         case PartDone(is_certain=True) if not has_succeeded:
             why = f"the training has finished, but then the command {attempt.ending}"
             return ExitReason(site.MISTAKE, f"{why}: see its output above. The run has its work")
@@ -199,6 +207,7 @@ def _after_unfinished(attempt: Attempt, start_s: float) -> ExitReason | FailedSt
         case None:  # the supervisor has stopped waiting for it
             why = f"the command hasn't joined within --start-s {start_s:g}"
             return ExitReason(site.MISTAKE, f"{why}: {attempt.why_not_joining}")
+        # The script has ended without an error, although the run needs more steps.
         case 0 if attempt.has("joined"):
             return LEFT_EARLY
         case 0 if not attempt.has("joining"):

@@ -75,7 +75,8 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
     commands = _commands_for_tunnel(part, invite, local_port, node_folder)
     if commands:
         invite = replace(invite, addresses=(Address(LOOPBACK, local_port),))
-    probe_s = PROBE_S + 2 * CONNECT_S * (len(commands) + part.is_relayed)
+    num_ssh_routes = len(commands) + (1 if part.is_relayed else 0)
+    probe_s = PROBE_S + 2 * CONNECT_S * num_ssh_routes
 
     with Forward(commands) if commands else nullcontext() as tunnel:
         node = _SiteNode(part, home, invite, only_probe)
@@ -90,11 +91,15 @@ def supervise_site(part: Part, home: Path, only_probe: bool) -> ExitReason:
             return reason
         log.info("the syncer answers")
         node.report_copy_notes()
+        # `atoll up --continue` on an ended run: the command may only join if its new config makes
+        # the run longer. Otherwise it would overwrite its earlier results.
         if part.continues and poll.status["phase"] in (FINISHING, ENDED):
             os.environ[site.MUST_TRAIN] = "1"
 
         reason = node.supervise_command(node_folder / "run.invite")
         node.report_exit(reason)
+        # Exit code 2 means that nobody restarts this site. If the run itself has told the site to
+        # exit, the syncer knows that already.
         if reason.code == site.MISTAKE and not reason.is_sent_home:
             tell_given_up(invite, part.name)
         return reason

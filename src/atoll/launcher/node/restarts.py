@@ -67,9 +67,11 @@ class Restarts:
     repeated_position: str = ""
     """The position at which the command has crashed twice; empty if there is none."""
     _positions: set[str] = field(default_factory=set)
+    """The positions of all failures so far."""
     _may_work: bool = False
     """Whether there was a healthy start or an outage, so that the command itself may be fine."""
     _failing_since_s: float = 0.0
+    """When the first of the failures in a row happened."""
 
     def failed(self, now_s: float, failure: FailedStart) -> None:
         """Record a failure, and update `exit_code` and `pause_s`."""
@@ -89,6 +91,7 @@ class Restarts:
             self.pause_s = next_pause_s(self.pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def _exit_code(self, now_s: float) -> int | None:
+        """The last three cases in the table above. `MISTAKE` is exit code 2."""
         if not self._may_work:
             return MISTAKE if self.num_failures >= FIRST_TRIES else None
         if self.num_failures < MAX_TRIES:

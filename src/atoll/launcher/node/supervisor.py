@@ -202,20 +202,24 @@ class Supervisor:
         The reasons are a stop signal, a command that stays after the run has told it to stop, and a
         command that hasn't begun to join within `start_s`.
         """
-        began_s, joined_s = time.monotonic(), None
+        began_s = time.monotonic()
+        joined_s = None  # when the command joined the run
         # These three times count from `began_s`.
-        remind_s, read_s, dismissed_s = REMIND_S, 0.0, math.inf
+        remind_s = REMIND_S  # when to log next that the command hasn't joined
+        read_s = 0.0  # when the events file was last read
+        dismissed_s = math.inf  # when the run told the command to stop
         output = OutputWatch(process.pid, began_s)
         while not self._is_stopping and process.poll() is None:
             time.sleep(POLL_S)
             took_s = time.monotonic() - began_s
+            # Until the command joins, read its events at every poll. Later, less often is enough.
             if joined_s is None or took_s > read_s + WARNINGS_S:
                 self._read_events(events, attempt)
                 read_s = took_s
                 if attempt.is_dismissed:
                     dismissed_s = min(dismissed_s, took_s)
             if took_s > dismissed_s + DISMISSED_S:
-                return
+                return  # the command hangs, so the caller kills it
             if time.monotonic() > output.checked_s + ACTIVITY_S:
                 self._report.update(is_writing=output.idle_s(time.monotonic()) < IDLE_S)
             if joined_s is not None:
@@ -227,7 +231,7 @@ class Supervisor:
             elif attempt.has("joining"):
                 continue  # the learner says what it is waiting for, and has its own limit
             elif 0 < start_s < took_s:
-                return
+                return  # the command hasn't begun to join in time
             elif took_s > remind_s:
                 remind_s *= 2
                 text = "the command hasn't joined the run after %.0f s: %s"

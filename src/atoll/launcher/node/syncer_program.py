@@ -2,7 +2,7 @@
 
 `atoll part` calls `supervise_syncer`. A syncer that crashes is restarted, and resumes the run from
 its log. It isn't restarted once the run has ended, another syncer has taken over, or it has
-reported a mistake that the user must fix.
+reported a mistake that the user must fix. That is exit code 2, `site.MISTAKE`.
 """
 
 from __future__ import annotations
@@ -86,6 +86,8 @@ class SyncerProgram:
             outcome = attempt.outcome
             why = outcome.why if isinstance(outcome, Refused) else "see the syncer's error above"
             return ExitReason(site.MISTAKE, why)
+        # With `keeps_serving`, the syncer is restarted even after the run's end, because `atoll
+        # down` has to fetch the model from it.
         has_exited_in_order = attempt.exit_code == 0 or attempt.is_stopped
         if has_exited_in_order and not self.part.keeps_serving and self._saved_phase() == ENDED:
             return RUN_IS_OVER

@@ -10,7 +10,8 @@ I/O. A site is *loading* until its command has joined the run.
     has joined, but the syncer has missed it for `max_alone_s`    2
     writes nothing, over an hour after the run's end              2
 
-Exit code 2 tells a scheduler not to start the site again.
+Exit code 2 (`site.MISTAKE`) tells a scheduler not to start the site again. `part` is the site's
+description from `atoll up`, and its `max_alone_s` is the user's limit; 0 means no limit.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ def is_alone(part: Part, poll: Poll) -> bool:
 def why_not_start(part: Part, poll: Poll) -> ExitReason | None:
     """The reason not to start the command, if the run is already over or suspended."""
     phase = poll.status.get("phase")
+    # With `atoll up --continue`, an ended run may be extended, as long as its syncer answers.
     if phase == ENDED and not (part.continues and poll.answers):
         return ExitReason(0, "the run is over")
     return _sent_home(poll) if phase == SUSPENDED else None
@@ -65,7 +67,8 @@ class Watchdog:
 
     def tick(self, poll: Poll, node: NodeState, now_s: float) -> ExitReason | None:
         """The reason to stop the site now; None if it should keep running."""
-        part, phase = self.part, poll.status.get("phase")
+        part = self.part
+        phase = poll.status.get("phase")
         # A process that never releases the GIL sends no reports. The syncer lists it as missing,
         # and only this node can tell that it is still there.
         is_missing = poll.answers and part.name in poll.status.get("missing", ())
