@@ -196,7 +196,7 @@ def test_failed_export_leaves_nothing_behind(trained, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_an_invite_to_a_syncer_that_is_gone_names_the_fix(trained, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("atoll.launcher.model.parameters.FOLLOW_S", 0.2)
+    monkeypatch.setattr("atoll.launcher.model.parameters.PATIENCE_S", 0.2)
     assert export(trained[0] / "run.invite", "--out", tmp_path / "model") == 2
     assert "start its syncer, or use the run's own folder" in capsys.readouterr().err
 

@@ -15,7 +15,7 @@ import pytest
 import warm
 from atoll.common.watcher import Poll
 from atoll.core.reasons import ENDED
-from atoll.launcher import down
+from atoll.launcher import graceful_end
 from atoll.launcher.config.run_folder import RunFolder
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.found_run import FoundRun
@@ -139,8 +139,8 @@ def test_down_waits_for_a_site_that_saves_long_after_the_syncer_has_exited(
     run.syncer_place = "here"
     run.found["here"] = {name: state_now(name, "here") for name in ("syncer", "a")}
     monkeypatch.setattr(run, "state_now", state_now)
-    monkeypatch.setattr(down, "time", clock)
-    down.Teardown(run)._end_gracefully(None)
+    monkeypatch.setattr(graceful_end, "time", clock)
+    graceful_end.end_launched_run(run, None, print)
     assert clock.now_s == pytest.approx(5000, abs=5)
 
 

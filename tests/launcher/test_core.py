@@ -11,9 +11,9 @@ from atoll.core.explain import Audience, explain
 from atoll.launcher.config.sites import SiteTable
 from atoll.launcher.core import (
     ANSWER_S,
-    CUT_OFF_S,
     EXIT_CODES,
     SILENT_S,
+    UNREACHABLE_S,
     Action,
     Fail,
     LaunchCore,
@@ -99,7 +99,7 @@ def test_sites_are_awaited_until_they_step_or_are_queued() -> None:
     ],
 )
 def test_site_that_cannot_start_ends_the_command(state: PartState) -> None:
-    assert Fail("b") in Up("sites").see(CUT_OFF_S + 1, status(), b=state)
+    assert Fail("b") in Up("sites").see(UNREACHABLE_S + 1, status(), b=state)
 
 
 def test_site_that_fails_after_it_has_trained_is_shown_once_and_the_run_goes_on() -> None:

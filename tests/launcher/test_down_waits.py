@@ -9,7 +9,7 @@ import pytest
 
 from atoll.core.reasons import ENDED
 from atoll.core.states import FINISHING
-from atoll.launcher import down
+from atoll.launcher import graceful_end
 
 
 class LastRound:
@@ -30,13 +30,15 @@ class LastRound:
 
 
 @pytest.mark.parametrize(
-    ("trouble", "waits_s"), [("", 2400.0), ("the disk is full", down.END_S)], ids=["slow", "stuck"]
+    ("trouble", "waits_s"),
+    [("", 2400.0), ("the disk is full", graceful_end.END_S)],
+    ids=["slow", "stuck"],
 )
 def test_down_waits_while_the_last_round_moves(
     monkeypatch: pytest.MonkeyPatch, trouble: str, waits_s: float
 ) -> None:
     last_round: Any = LastRound(trouble)
-    monkeypatch.setattr(down, "time", last_round)
-    has_ended = down._await_end(last_round, lambda _: False).status["phase"] == ENDED
-    assert has_ended == (waits_s != down.END_S)
+    monkeypatch.setattr(graceful_end, "time", last_round)
+    has_ended = graceful_end._await_end(last_round, lambda _: False).status["phase"] == ENDED
+    assert has_ended == (waits_s != graceful_end.END_S)
     assert last_round.now_s == pytest.approx(waits_s, abs=5)

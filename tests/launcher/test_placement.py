@@ -16,7 +16,7 @@ from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.engines.ssh import Ssh
 from atoll.launcher.node.part import PartState
 from atoll.launcher.parts import Places
-from atoll.launcher.placement import PlaceSurvey
+from atoll.launcher.placement import PartAt, PlaceSurvey
 
 A, B, C = "ssh://gate:1", "ssh://gate:2", "ssh://gate:3"
 
@@ -50,7 +50,7 @@ class World:
         file = sites_in({"site": sites, **tables}, "reef")
         survey.poll_named_and_earlier(file)
         on, why_lost = survey.place_syncer(file)
-        survey.save_parts([("syncer", on), *zip(names, places, strict=True)])
+        survey.save_parts([PartAt("syncer", on), *map(PartAt, names, places)])
         return names, on, bool(why_lost)
 
 

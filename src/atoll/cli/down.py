@@ -35,9 +35,10 @@ from atoll.launcher.config.run_folder import (
     watcher_at,
 )
 from atoll.launcher.config.sites import HERE, read_sites
-from atoll.launcher.down import ExportOptions, Teardown, end_and_wait
+from atoll.launcher.down import ExportOptions, Teardown
 from atoll.launcher.engines import engine_at
 from atoll.launcher.found_run import FoundRun, found_run
+from atoll.launcher.graceful_end import end_and_wait
 
 
 def down(

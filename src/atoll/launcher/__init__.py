@@ -19,6 +19,7 @@ Four terms are used throughout:
          working_folder.py, atoll_package.py   pack the user's code and Atoll for uploading
     3. up.py           starts the syncer, connects to it (`syncer_access.py`), and starts the sites:
          model_upload.py   first uploads the model of an earlier run, if this run continues it
+         site_routes.py    tests each site's connection to the syncer
          relay.py          forwards the traffic of sites that can't reach the syncer directly
     4. core.py         decides after each poll what to show, stop or report, until the run is over.
                        `health.py`, `log_excerpts.py` and `progress.py` prepare what the user sees
@@ -26,9 +27,10 @@ Four terms are used throughout:
 Once started, a part is kept alive by a supervisor on its own machine (`node/`). A remote part
 doesn't need the user's machine any more, unless the syncer or the relay runs there.
 
-`atoll down` (`down.py`) finds the run's parts (`found_run.py`), stops them, and fetches the model
-(`model_search.py`, `model/`) and the sites' files (`outputs.py`). It leaves a note with the model,
-so that a new run can continue from it (`earlier_model.py`).
+`atoll down` (`down.py`) finds the run's parts (`found_run.py`), ends the run (`graceful_end.py`),
+stops the parts, and fetches the model (`model_search.py`, `model/`) and the sites' files
+(`outputs.py`). It leaves a note with the model, so that a new run can continue from it
+(`earlier_model.py`).
 
 `overview.py` serves `atoll watch` and `atoll ls`. `begin.py` is `atoll.begin`, which starts only a
 syncer, from Python.

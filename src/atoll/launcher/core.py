@@ -7,6 +7,10 @@ where it runs. The driver (`up.py`) polls the syncer, then the places that `plac
 and passes both results to `handle`. Because of that order, a part's new state is never older than
 the status that comes with it. If a place doesn't answer, its parts keep their last known states.
 
+A part's `PartState` has a `phase`: "waiting" (queued), "running", "over" (exited with 0), "failed"
+or "stopped". Its `node` is what the supervisor on its machine reports, and its `stamp` is a hash of
+the configuration that it was started with. The `Status` is the syncer's view of the run.
+
 The core goes through four stages:
 
     stage       lasts until                                    if a part fails
@@ -42,13 +46,13 @@ from atoll.launcher.node.part import Part, PartState
 
 POLL_S = 0.25
 """The pause between two polls of the syncer."""
-CALM_FACTOR = 5
+HEALTHY_SLOWDOWN = 5
 """While all sites have joined and none is missing, places are polled this many times less often."""
 ANSWER_S = 60.0
 """How long a syncer that is up on its own machine may take to answer the user's machine."""
 START_S = 3600.0
 """How long a syncer may take to get its machine, run its setup and load the run."""
-CUT_OFF_S = 10.0
+UNREACHABLE_S = 10.0
 """How long a new site may be unable to reach the syncer. New tunnels take a moment to open."""
 SILENT_S = 60.0
 """A place that hasn't answered for this long is *silent*: its sites may be gone."""
@@ -150,6 +154,7 @@ class LaunchCore:
     _changes: list[str] = field(default_factory=list)
     """What Atoll changes in the sites' training. Shown once the sites have started."""
     _syncer_deadline_s: float = math.inf
+    """When `up` fails if the starting syncer still hasn't answered."""
     _polled_s: dict[str, float] = field(default_factory=dict)
     """When each place was last polled."""
     _failing_since_s: dict[str, float] = field(default_factory=dict)
@@ -263,34 +268,30 @@ class LaunchCore:
         if not self._is_unchanged(part):
             return False
         if state.phase == "over" and not part.is_syncer:
-            # Restart a finished site if the syncer is restarted, which may make the run longer, or
-            # if the run is stuck, in which case the site may have to make up for lost work.
-            is_run_going = (
-                any(site.is_active for site in self.sites.values()) and not self.is_suspended
-            )
-            return self._is_current(self.parts[SYNCER]) and (self.has_ended or is_run_going)
+            if not self._is_current(self.parts[SYNCER]):
+                return False  # the syncer's new settings may make the run longer
+            # If the run is stuck without sites, this site may have to make up for lost work.
+            has_active_site = any(site.is_active for site in self.sites.values())
+            return self.has_ended or (has_active_site and not self.is_suspended)
         return state.is_active or state.phase == "over"
 
-    def unreported_finishes(self, due: Collection[Part]) -> list[PartAction]:
-        """Actions that tell the syncer which of the `due` sites have finished their training loops.
+    def unreported_finishes(self, to_start: Collection[Part]) -> list[PartAction]:
+        """Actions that tell the syncer which of these sites have finished their training loops.
 
         Carry them out before restarting the sites, because a restart erases that information.
         """
         return [
-            PartAction("finish", name)
-            for name in self._unchanged(due)
-            if self._is_finish_unreported(name)
+            PartAction("finish", part.name)
+            for part in to_start
+            if self._is_unchanged(part) and self._is_finish_unreported(part.name)
         ]
 
-    def without_finished_sites(self, due: Collection[Part]) -> list[Part]:
-        """The `due` parts, without unchanged sites that the syncer lists as finished
-        (`loop_seats.sites_to_leave_stopped`).
-        """
-        spare = {*self._unchanged(due)} & {*self.status.get("finished", ())}
-        return [part for part in due if part.name not in spare]
-
-    def _unchanged(self, parts: Collection[Part]) -> list[str]:
-        return [part.name for part in parts if self._is_unchanged(part)]
+    def without_finished_sites(self, to_start: Collection[Part]) -> list[Part]:
+        """Leave out the unchanged sites that the syncer lists as finished: they have no work."""
+        finished = self.status.get("finished", ())
+        return [
+            part for part in to_start if not (part.name in finished and self._is_unchanged(part))
+        ]
 
     def _is_unchanged(self, part: Part) -> bool:
         """Whether a part was last started with the same configuration (the same `stamp`).
@@ -311,12 +312,11 @@ class LaunchCore:
         if self.stage == "syncer":
             place = self.parts[SYNCER].table.on
             pauses_s = {place: pauses_s[place]}
-        is_healthy = not self.status.get("missing") and not self._is_health_unknown
-        slowdown = (
-            CALM_FACTOR if self.stage == "following" and is_healthy and not self.has_ended else 1
-        )
         if self._idle_since_s < math.inf:  # the run is about to end, which needs fresh states
             return list(pauses_s)
+        is_healthy = not self.status.get("missing") and not self._is_health_unknown
+        is_uneventful = self.stage == "following" and is_healthy and not self.has_ended
+        slowdown = HEALTHY_SLOWDOWN if is_uneventful else 1
         return [
             place
             for place, pause_s in pauses_s.items()
@@ -328,7 +328,8 @@ class LaunchCore:
         before = dict(self.states)
         actions = [*self._handle_states(observation)]
         # Until a starting syncer answers, the status may be left over from before its restart.
-        if self.stage != "syncer" or not observation.why_silent or self.has_ended:
+        is_syncer_starting = self.stage == "syncer" and bool(observation.why_silent)
+        if not is_syncer_starting or self.has_ended:
             actions += self._handle_status(observation.status)
             if observation.silent_s > STALE_S and not self.has_ended:
                 place = self.parts[SYNCER].table.on
@@ -376,11 +377,14 @@ class LaunchCore:
     def _show_events(self, status: Status, is_outage_expected: bool) -> Iterator[Action]:
         """Show the run's new events, except those that starting or finishing sites cause."""
         for at, kind, who, what in status.get("events", ()):
-            is_expected = who in self.awaited_sites if who else is_outage_expected
+            # `who` is a site's name, or empty for an event of the whole run.
+            is_expected = (who in self.awaited_sites) if who else is_outage_expected
             # If the syncer has stopped the sites, the error that ends `up` already says why.
             is_expected |= kind == STOPPED and bool(status.get("stopped_why"))
             if at > self.last_event_at and kind in SHOWN_EVENTS and not is_expected:
-                name = "" if kind == "restarted" else who or "run"  # that text names the syncer
+                name = who or "run"
+                if kind == "restarted":
+                    name = ""  # the event's text already names the syncer
                 if status.get("missing") and kind == status["health"]["state"]:
                     # The corrected health knows whether the missing sites are being restarted.
                     yield Show(name, f"{kind}: {status['health']['why']}")
@@ -442,13 +446,16 @@ class LaunchCore:
     def _await_syncer(self, observation: Observation, has_place_answered: bool) -> Iterator[Action]:
         """The stage "syncer": move on once the syncer answers, or fail if it can't start."""
         state = self.state_of(SYNCER)
-        is_ready = state.node.stage == "running" or SYNCER not in self.started
-        limit_s = ANSWER_S if is_ready and state.phase == "running" else START_S
+        # The deadline is long while the syncer sets up, and is shortened once it should answer.
+        is_set_up = state.node.stage == "running" or SYNCER not in self.started
+        limit_s = ANSWER_S if is_set_up and state.phase == "running" else START_S
         self._syncer_deadline_s = min(self._syncer_deadline_s, observation.now_s + limit_s)
-        if not observation.why_silent or state.phase == "over":
+        has_answered = not observation.why_silent
+        if has_answered or state.phase == "over":
+            # If the driver then starts sites, `await_sites` goes back to the stage "sites".
             self.stage = "following"
         elif not state.is_active or (self.is_new and state.node.num_crashes):
-            yield Fail(SYNCER)
+            yield Fail(SYNCER)  # in an existing run, a crashed syncer gets another try
         elif has_place_answered and observation.now_s > self._syncer_deadline_s:
             why = f"it doesn't answer this machine ({observation.why_silent}): see its log above"
             yield Fail(SYNCER, f"{why}. If it is running, {USE_BUCKET}")
@@ -467,32 +474,43 @@ class LaunchCore:
         if not self.state_of(SYNCER).is_active and not self.has_ended:
             yield Fail(SYNCER)
         for name in list(self.awaited_sites):
-            state, site = self.states[name], self.status.get("learners", {}).get(name)
-            has_new_process = site and site["process"] != self._old_processes.get(name)
-            has_stepped = site and has_new_process and site["step"]
-            if has_stepped and self.has_remote_parts:
-                yield Show(name, "has joined")
-            if has_stepped or state.phase in ("waiting", "over") or self._is_on_silent_place(name):
+            state = self.states[name]
+            if self._has_stepped_since_start(name):
                 del self.awaited_sites[name]
-            elif state.is_cut_off and self._has_remaining_site():  # it had trained
+                if self.has_remote_parts:
+                    yield Show(name, "has joined")
+            elif state.phase in ("waiting", "over") or self._is_on_silent_place(name):
+                del self.awaited_sites[name]  # queued, finished or gone: no step is coming soon
+            elif state.is_cut_off and self._has_remaining_site():
+                # It has trained and then failed, so its start was fine, and the others can go on.
                 del self.awaited_sites[name]
                 yield from self._handle_site(name, was_active=True, is_fresh=True)
-            elif state.node.is_sent_home:
+            elif state.node.is_sent_home:  # the syncer has told it to exit
                 del self.awaited_sites[name]
             elif name in answered:
                 yield from self._await_site(name, now_s)
-        if not self.awaited_sites or self.is_suspended or (self.has_ended and not self.continues):
-            self.stage, self.awaited_sites = "following", {}
+        has_ended_for_good = self.has_ended and not self.continues
+        if not self.awaited_sites or self.is_suspended or has_ended_for_good:
+            self.stage = "following"
+            self.awaited_sites = {}
             if self._changes:
                 yield Show("run", f"has begun. This is {HEADING}:", "\n".join(self._changes))
+
+    def _has_stepped_since_start(self, name: str) -> bool:
+        """Whether the syncer has seen a step from the process that this command has started."""
+        site = self.status.get("learners", {}).get(name)
+        if not site:
+            return False
+        return site["process"] != self._old_processes.get(name) and bool(site["step"])
 
     def _await_site(self, name: str, now_s: float) -> Iterator[Action]:
         """Fail if a site that hasn't stepped yet can't start. Otherwise show what it prints."""
         state = self.states[name]
         if state.node.stage != "unreachable":
             self.awaited_sites[name] = now_s
-        cannot_start = state.node.num_crashes and not state.node.has_stepped
-        if now_s > self.awaited_sites[name] + CUT_OFF_S or cannot_start or not state.is_active:
+        cannot_reach_syncer = now_s > self.awaited_sites[name] + UNREACHABLE_S
+        has_crashed_at_start = state.node.num_crashes > 0 and not state.node.has_stepped
+        if cannot_reach_syncer or has_crashed_at_start or not state.is_active:
             yield Fail(name)
         else:
             yield from self._show_new_crash(name)
@@ -505,28 +523,46 @@ class LaunchCore:
 
         `before` has the parts' states before this poll, and `answered` the parts with new states.
         """
-        syncer, is_at_rest = self.state_of(SYNCER), self.has_ended or self.is_suspended
-        if syncer.phase == "failed" and not self.is_suspended:
-            yield Fail(SYNCER)
-        yield from self._show_new_crash(SYNCER)
-        if before.get(SYNCER, NOT_THERE).is_active and not (syncer.is_active or is_at_rest):
-            yield Show(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
+        yield from self._handle_syncer(was_active=before.get(SYNCER, NOT_THERE).is_active)
         for name in self.sites:
             was_active = before.get(name, NOT_THERE).is_active
             yield from self._handle_site(name, was_active, is_fresh=name in answered)
+        if self._has_lost_touch():
+            why = self.status["health"]["why"]
+            yield Fail("", f"no site that answers is running any more, and there is {why}")
+        yield from self._end_if_idle(observation)
+
+    def _handle_syncer(self, was_active: bool) -> Iterator[Action]:
+        """Report that the syncer has failed, crashed or stopped while the run needs it."""
+        syncer = self.state_of(SYNCER)
+        if syncer.phase == "failed" and not self.is_suspended:
+            yield Fail(SYNCER)
+        yield from self._show_new_crash(SYNCER)
+        is_needed = not (self.has_ended or self.is_suspended)
+        if was_active and not syncer.is_active and is_needed:
+            yield Show(SYNCER, f"has stopped. If it doesn't come back, {self.repeat}")
+
+    def _has_lost_touch(self) -> bool:
+        """Whether the syncer and its place are silent, and every site that we can see has exited.
+
+        That happens if the syncer's machine is gone, and the sites have given up waiting for it.
+        """
         reachable = [
             state for name, state in self.sites.items() if not self._is_on_silent_place(name)
         ]
         have_all_stopped = bool(reachable) and not any(state.is_active for state in reachable)
-        if have_all_stopped and self._is_on_silent_place(SYNCER) and self._is_health_unknown:
-            why = self.status["health"]["why"]
-            yield Fail("", f"no site that answers is running any more, and there is {why}")
-        is_idle = not any(self._is_worth_waiting_for(name) for name in self.sites)
+        return have_all_stopped and self._is_on_silent_place(SYNCER) and self._is_health_unknown
+
+    def _end_if_idle(self, observation: Observation) -> Iterator[Action]:
+        """End `up` if there is no site left to wait for."""
+        if any(self._is_worth_waiting_for(name) for name in self.sites):
+            self._idle_since_s = math.inf
+            return
         # End at the second idle poll at the earliest: only its status is newer than the last exit.
         was_idle = self._idle_since_s < math.inf
-        if is_idle and was_idle and not self._may_end_soon(observation):
+        if was_idle and not self._may_end_soon(observation):
             yield from self._end()
-        self._idle_since_s = min(self._idle_since_s, observation.now_s) if is_idle else math.inf
+        self._idle_since_s = min(self._idle_since_s, observation.now_s)
 
     def _is_worth_waiting_for(self, name: str) -> bool:
         """Whether `up` should keep following the run because of this site."""
@@ -543,31 +579,36 @@ class LaunchCore:
         `is_fresh` says whether its state is from this poll.
         """
         state = self.state_of(name)
-        is_sent_home = state.node.is_sent_home and self.status.get("phase") != TRAINING
-        if was_active and state.phase == "failed" and not is_sent_home:
+        # A site that the syncer has told to exit is only a failure if the run trains on without it.
+        is_exit_expected = state.node.is_sent_home and self.status.get("phase") != TRAINING
+        if was_active and state.phase == "failed" and not is_exit_expected:
             yield PartAction("show_failure", name)
-        # Report again whenever the syncer has restarted, which changes the status's "epoch".
-        if self._is_finish_unreported(name):
-            yield from self._emit_once((name, self.status["epoch"]), PartAction("finish", name))
-        has_given_up = state.phase == "failed" and state.node.finished_steps is None
-        if (
-            has_given_up
-            and self._status_lacks("given_up", name)
-            and self._status_lacks("finished", name)
-        ):
-            yield from self._emit_once((name, self.status["epoch"]), PartAction("give_up", name))
+        yield from self._report_exit_to_syncer(name)
         if state.is_active:
             yield from self._show_new_crash(name)
         # After the run's end, stop a site that hasn't begun to train. "setting_up" doesn't count:
         # on SkyPilot, a site can't report any other stage. And the state must be fresh, because
         # the site may be saving its results by now.
-        is_not_training_yet = state.phase == "waiting" or state.node.stage in (
-            "starting",
-            "restarting",
-        )
+        is_starting = state.node.stage in ("starting", "restarting")
+        is_not_training_yet = state.phase == "waiting" or is_starting
         if self.has_ended and is_not_training_yet and state.is_active and is_fresh:
             self.states[name] = NOT_THERE
             yield PartAction("stop", name)
+
+    def _report_exit_to_syncer(self, name: str) -> Iterator[Action]:
+        """Tell the syncer if a site has finished or failed for good, so that it stops waiting.
+
+        This is done once for each "epoch" of the status, which changes when the syncer restarts.
+        """
+        state = self.state_of(name)
+        if self._is_finish_unreported(name):
+            yield from self._emit_once((name, self.status["epoch"]), PartAction("finish", name))
+        has_failed_midway = state.phase == "failed" and state.node.finished_steps is None
+        is_unreported = self._status_lacks("given_up", name) and self._status_lacks(
+            "finished", name
+        )
+        if has_failed_midway and is_unreported:
+            yield from self._emit_once((name, self.status["epoch"]), PartAction("give_up", name))
 
     def _is_finish_unreported(self, name: str) -> bool:
         """Whether a site has exited after its loop ended, but the syncer doesn't know that.
@@ -581,7 +622,7 @@ class LaunchCore:
     def _status_lacks(self, key: Literal["finished", "given_up"], name: str) -> bool:
         """Whether the run is still going, and the status has a list `key` without this site."""
         is_run_going = "epoch" in self.status and not (self.has_ended or self.is_suspended)
-        return is_run_going and name not in self.status.get(key, (name,))
+        return is_run_going and key in self.status and name not in self.status[key]
 
     def _may_end_soon(self, observation: Observation) -> bool:
         """Whether to wait although no site remains, because the syncer may yet end the run."""
@@ -590,15 +631,16 @@ class LaunchCore:
         phases = {state.phase for state in self.sites.values()}
         have_all_exited = phases <= {"over", "failed"}
         idle_s = observation.now_s - self._idle_since_s
-        if observation.why_silent and "over" in phases and idle_s < START_S:  # it may be restarting
-            return True
+        if observation.why_silent and "over" in phases and idle_s < START_S:
+            return True  # a site has finished while the syncer restarts, which may take long
         if have_all_exited and (idle_s < ANSWER_S or self.status.get("live")):
-            return True
+            return True  # the syncer may not have noticed the exits yet, or still counts sites
         return self.status.get("phase") == FINISHING
 
     def _end(self) -> Iterator[Action]:
         """Enter the stage "over", set `outcome`, and show the results of one site."""
-        run, sites = self.parts[SYNCER].run, self.sites
+        run = self.parts[SYNCER].run
+        sites = self.sites
         self.stage = "over"
         self.outcome = outcome_in(self.status) if self.has_ended else "suspended"
         if not self.has_ended:

@@ -2,7 +2,7 @@
 
 `Teardown.end` takes four steps for the run's *parts* (the syncer and the sites):
 
-    end       the syncer merges the last work, and the trainers get time to save
+    end       the syncer merges the last work, and the trainers save (`graceful_end.py`)
     stop      every reachable part is stopped, even if another step fails, because it costs money
     fetch     the model (`model_search.py`), the dashboard, logs and the sites' files (`outputs.py`)
     delete    the run's files, but only if the fetched copies are verified on this machine
@@ -14,7 +14,6 @@ prints them.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -32,22 +31,13 @@ from atoll.common.protocol.invite import Invite
 from atoll.common.protocol.passes import Role
 from atoll.common.store import StoreError
 from atoll.common.store.log.identity import delete_run
-from atoll.common.store.log.reader import has_begun
 from atoll.common.store.places import any_name_in, store_at
 from atoll.common.watcher import (
     Poll,
-    RefusedHereError,
-    UnreachableError,
-    Watcher,
-    ask_to_stop,
-    has_syncer,
 )
-from atoll.core.reasons import ENDED
 from atoll.core.settings import SettingsError
-from atoll.core.states import FINISHING, INITIAL
 from atoll.launcher.config.run_folder import refuse_taken
 from atoll.launcher.config.sites import HERE, SYNCER
-from atoll.launcher.core import ANSWER_S, POLL_S
 from atoll.launcher.earlier_model import (
     NOTE,
     RECEIPT,
@@ -59,8 +49,10 @@ from atoll.launcher.earlier_model import (
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.experiment import saved_experiment
 from atoll.launcher.found_run import FoundRun
+from atoll.launcher.graceful_end import NO_SYNCER, end_and_wait, end_launched_run, end_manual_run
 from atoll.launcher.health import best_checkpoint
 from atoll.launcher.log_excerpts import NUM_SEARCHED_LINES, last_command_lines
+from atoll.launcher.model.weight_formats import WeightFormat
 from atoll.launcher.node.part import PartState
 from atoll.launcher.outputs import (
     LOG_LINES,
@@ -72,59 +64,14 @@ from atoll.launcher.outputs import (
     remove_part,
 )
 from atoll.launcher.parts import in_parallel, naming_errors
-from atoll.launcher.placement import PlaceSurvey
-from atoll.launcher.relay import end_relay, start_relay
+from atoll.launcher.placement import PartAt, PlaceSurvey
+from atoll.launcher.relay import end_relay
 
 if TYPE_CHECKING:  # it imports torch
     from atoll.launcher.model.parameters import Parameters
 
-END_S = 600.0
-"""How long to wait for a run's end without a sign of progress. Then the sites are stopped anyway.
-"""
 FETCH_ERRORS = (ValueError, AccessError, StoreError, LinkError, OSError)
 """The errors that are collected in `Teardown.problems` instead of being raised."""
-NO_SYNCER = Poll({}, "it isn't running")
-
-
-def end_and_wait(watcher: Watcher, say: Callable[[str], None]) -> Poll:
-    """End a run through its syncer alone, without access to its machines. Returns the last poll.
-
-    Raises UnreachableError if the run doesn't end.
-    """
-    if watcher.poll().status.get("phase") != ENDED:
-        ask_to_stop(watcher.invite)
-        say("ending the run")
-    poll = _await_end(watcher, lambda _: False)
-    if poll.status.get("phase") != ENDED:
-        why = poll.why or "it can't save its last merges"
-        raise UnreachableError(f"the run hasn't ended yet ({why}): see the syncer's log")
-    return poll
-
-
-def _await_end(watcher: Watcher, is_pointless_to_wait: Callable[[Poll], bool]) -> Poll:
-    """Ask the syncer to end the run, and wait until it has or we give up. Returns the last poll.
-
-    The sites may be in the middle of a slow step or an evaluation. The syncer knows how long to
-    wait for them (`core/method/ending.py`), so we only give up if the syncer itself is in trouble.
-    """
-    until_s = time.monotonic() + END_S
-    while True:
-        poll = watcher.poll()
-        if (
-            poll.status.get("phase") == ENDED
-            or is_pointless_to_wait(poll)
-            or poll.silent_s > ANSWER_S
-        ):
-            break
-        if poll.answers and poll.status["phase"] != FINISHING:
-            with suppress(UnreachableError):
-                ask_to_stop(watcher.invite)
-        if poll.status.get("phase") == FINISHING and not poll.status.get("trouble"):
-            until_s = time.monotonic() + END_S  # the syncer is making progress
-        if time.monotonic() > until_s:
-            break
-        time.sleep(2 * POLL_S)
-    return poll
 
 
 def _refuse_replaced_syncer(run_id: str) -> None:
@@ -179,19 +126,19 @@ class Teardown:
     """Where the trainer's best checkpoint is, if it keeps one."""
 
     def __post_init__(self) -> None:
-        self._stopped: set[tuple[str, str]] = set()
-        """The name and the place of each part that has been stopped."""
-        self._nodes: dict[tuple[str, str], list[Node]] = {}
-        """The folders of each part, by its name and place."""
+        self._stopped: set[PartAt] = set()
+        """The parts that have been stopped. Only their files are fetched and deleted."""
+        self._nodes: dict[PartAt, list[Node]] = {}
+        """For each fetched part: its folder on each of its machines, and what was downloaded."""
         self._site_lines: dict[str, SiteOutput] = {}
+        """Each site's command and last lines of output, for the saved dashboard."""
         self._past = Past()
+        """The run's last status and its charts. They are read together with the model."""
 
     @property
     def is_partial(self) -> bool:
         """Whether the fetched model lacks its frozen tensors, although it isn't an adapter."""
-        from atoll.launcher.model.export import PARTIAL  # deferred: torch takes seconds
-
-        return self.model is not None and any(self.model.glob(f"{PARTIAL}*"))
+        return self.model is not None and any(self.model.glob(f"{WeightFormat.PARTIAL.value}*"))
 
     def check_out(self, out: Path) -> None:
         """Raise SettingsError if the model can't be saved in the folder `out`."""
@@ -204,19 +151,22 @@ class Teardown:
 
     def end(self, options: ExportOptions, discards: bool) -> None:
         """End the run, stop its parts, fetch and delete. With `discards`, nothing is fetched."""
-        run, invite = self.run, self.run.invite()
+        run = self.run
+        invite = run.invite()
         if run.is_by_hand:
-            run.folder.own_secret()  # raises: a site's copy of the invite mustn't delete the run
-        if invite is not None and not (discards or run.folder.invite.exists()):
+            # This raises without the secret: a site's copy of the invite mustn't delete the run.
+            run.folder.own_secret()
+        is_invite_from_syncer = not run.folder.invite.exists()
+        if invite is not None and is_invite_from_syncer and not discards:
             _refuse_replaced_syncer(invite.run_id)
         output = self._output_folder()
         try:
             if invite is not None and invite.pass_.allows(Role.OPERATOR):
                 with self._collecting_problems():
-                    if run.is_by_hand:
-                        self._end_by_hand(invite)
+                    if run.is_by_hand:  # even with `discards`: we can't stop its processes
+                        end_manual_run(run, invite, self.say)
                     elif not discards:
-                        self._end_gracefully(invite)
+                        end_launched_run(run, invite, self.say)
             if not discards and not self.problems:
                 self._fetch(output, options)
             self._clear_left_off(None if discards else output)
@@ -239,6 +189,7 @@ class Teardown:
 
     def _output_folder(self) -> OutputFolder:
         invite = self.run.invite()
+        # The run's first ID, because a rescued run keeps its output folder.
         run_ids = self.run.folder.run_ids or [invite.run_id if invite else ""]
         return OutputFolder(self.run.name, run_ids[0], self.say)
 
@@ -266,7 +217,7 @@ class Teardown:
             if invite is None:
                 return NO_SYNCER
             if not self.run.is_by_hand:
-                return self._end_gracefully(invite)
+                return end_launched_run(self.run, invite, self.say)
             with self.run.reaching(invite) as watcher:
                 return end_and_wait(watcher, self.say)
         finally:
@@ -279,95 +230,32 @@ class Teardown:
         except FETCH_ERRORS as error:
             self.problems.append(str(error))
 
-    # ------------------------------------------------------------ end
-
-    def _end_gracefully(self, invite: Invite) -> Poll:
-        """Have the syncer merge the remaining work, and let the trainers save. Returns the last
-        poll.
-        """
-        run, poll = self.run, NO_SYNCER
-        syncer = run.found.get(run.syncer_place, {}).get(SYNCER)
-        if syncer is not None and syncer.phase == "running":
-            self.say("ending the run")
-            start_relay(run.folder)  # the relay is gone if this machine has been rebooted
-            with suppress(EngineError, RefusedHereError), run.reaching(invite) as watcher:
-                poll = _await_end(watcher, self._is_pointless_to_wait)
-        with suppress(EngineError):
-            if poll.status.get("phase") == ENDED or (syncer and self._syncer_now().phase == "over"):
-                self._await_trainers()
-        return poll
-
-    def _is_pointless_to_wait(self, poll: Poll) -> bool:
-        """Whether the run has no model yet, or its syncer has exited."""
-        has_no_model = poll.status.get("phase") in ("starting", INITIAL)
-        return has_no_model or (poll.silent_s > 5 and not self._syncer_now().is_active)
-
-    def _syncer_now(self) -> PartState:
-        return self.run.state_now(SYNCER, self.run.syncer_place)
-
-    def _await_trainers(self) -> None:
-        """Wait while the trainers evaluate and save the final model.
-
-        A site is awaited for as long as it keeps writing. Some engines can't report that, so all
-        running sites are also awaited while the syncer is up, for at most `END_S`. The syncer stays
-        up until the sites that had joined are done.
-        """
-        run, until_s = self.run, time.monotonic() + END_S
-        sites = {name: place for name, (place, _) in run.parts().items() if name != SYNCER}
-        has_announced = False
-        while True:
-            expects_sites = time.monotonic() < until_s and self._syncer_now().is_active
-            awaited = []
-            for name, place in sites.items():
-                with suppress(EngineError):  # keep waiting for the other sites
-                    state = run.state_now(name, place)
-                    is_saving = state.node.stage == "running" and state.node.is_writing
-                    if state.phase == "running" and (is_saving or expects_sites):
-                        awaited.append(name)
-            if not awaited:
-                return
-            if not has_announced:
-                self.say(f"waiting for {', '.join(awaited)} to finish. Ctrl-C cuts that short")
-            has_announced = True
-            time.sleep(max(4 * POLL_S, run.places[run.syncer_place].poll_s))
-
-    def _end_by_hand(self, invite: Invite) -> None:
-        """End a run that was started manually, and wait until its syncer has exited by itself."""
-        if not has_syncer(invite):
-            return
-        if not has_begun(self.run.folder.blobs()):
-            raise SettingsError(
-                "the run's model is on its syncer's machine: use this command there"
-            )
-        with self.run.reaching(invite) as watcher:
-            end_and_wait(watcher, self.say)
-        until_s = time.monotonic() + ANSWER_S
-        while has_syncer(invite):
-            if time.monotonic() > until_s:
-                raise SettingsError("the run's syncer was started by hand, and still runs: stop it")
-            time.sleep(4 * POLL_S)
-
     # ------------------------------------------------------------ stop
 
     def _stop_all(self) -> None:
-        self._stop(is_syncer=False)
-        self._stop(is_syncer=True)
+        self._stop(self._site_parts())
+        self._stop(self._syncer_parts())
 
-    def _stop(self, is_syncer: bool) -> None:
-        """Stop the syncer or all sites, unless they have been stopped already."""
+    def _stop(self, parts: list[PartAt]) -> None:
+        """Stop these parts, unless they have been stopped already."""
 
-        def stop(part: tuple[str, str]) -> None:
-            name, place = part
-            with self.run.recording_errors(place):
-                self.run.places[place].stop(name)
+        def stop(part: PartAt) -> None:
+            with self.run.recording_errors(part.place):
+                self.run.places[part.place].stop(part.name)
                 self._stopped.add(part)
 
-        in_parallel(stop, [part for part in self._parts(is_syncer) if part not in self._stopped])
+        in_parallel(stop, [part for part in parts if part not in self._stopped])
 
-    def _parts(self, is_syncer: bool) -> list[tuple[str, str]]:
-        """The name and the place of each site, or of the syncer."""
-        parts = [(name, place) for place in self.run.found for name in self.run.names_at(place)]
-        return [(name, place) for name, place in parts if (name == SYNCER) == is_syncer]
+    def _site_parts(self) -> list[PartAt]:
+        return [part for part in self._reachable_parts() if part.name != SYNCER]
+
+    def _syncer_parts(self) -> list[PartAt]:
+        """The syncer, once for each place that sees it: places may share a home directory."""
+        return [part for part in self._reachable_parts() if part.name == SYNCER]
+
+    def _reachable_parts(self) -> list[PartAt]:
+        run = self.run
+        return [PartAt(name, place) for place in run.found for name in run.names_at(place)]
 
     # ------------------------------------------------------------ fetch
 
@@ -382,7 +270,7 @@ class Teardown:
         self._stop_all()
         with self._collecting_problems():
             self._fetch_model(output, options)
-        self._stop(is_syncer=True)
+        self._stop(self._syncer_parts())  # fetching the model may have restarted it
         with self._collecting_problems():
             self._fetch_files(output)
         if self._past.status:
@@ -420,7 +308,7 @@ class Teardown:
         from atoll.launcher.model_search import found_model  # deferred: torch takes seconds
 
         run = self.run
-        self._stopped.discard((SYNCER, run.syncer_place))  # the search may start it again
+        self._stopped.discard(PartAt(SYNCER, run.syncer_place))  # the search may start it again
         with found_model(run, options.fp32, may_restart=True, say=self.say) as found:
             if found.parameters is None:
                 self.say("the run has no model to fetch")
@@ -429,8 +317,10 @@ class Teardown:
                 self._export(found.parameters, account_in(found.past.status), output, options)
                 if found.log_error:
                     self.problems.append(f"the syncer may have a newer model: {found.log_error}")
-            self._past, self.status = found.past, found.past.status
+            self._past = found.past
+            self.status = found.past.status
         if run.folder.places_file.exists() and not self.problems:
+            # If a site can't be removed, the next `down` finds no syncer, and mustn't miss it.
             run.folder.fetched_flag.touch()
 
     def _export(
@@ -439,6 +329,7 @@ class Teardown:
         """Write the model to disk and verify it, unless an earlier `atoll down` already has."""
         from atoll.launcher.model.export import write_verified  # deferred: torch takes seconds
 
+        # The *receipt* in the output folder says which export was made, and where it is.
         export_key = repr((parameters.versions, options.base, options.partial, options.fp32))
         earlier = earlier_export(output.root / RECEIPT, export_key)
         if earlier is not None and options.out in (None, earlier):
@@ -448,30 +339,38 @@ class Teardown:
         out = options.out or next(free)
         self.say(f"fetching the model into {out}")
         write_verified(out, parameters, options.base, options.partial)
-        output.save(
-            RECEIPT, write_note(out, parameters, export_key, self.run.folder.run_ids, account)
-        )
+        receipt = write_note(out, parameters, export_key, self.run.folder.run_ids, account)
+        output.save(RECEIPT, receipt)
         self.model = out
 
     def _fetch_files(self, output: OutputFolder) -> None:
         """Download the logs and files of the stopped parts, and set `cut_off` and `best`."""
-        states, places = {}, {}
+        states: dict[str, PartState] = {}
         for name, (place, _) in self.run.parts().items():
-            if (name, place) in self._stopped:
+            part = PartAt(name, place)
+            if part in self._stopped:
                 with naming_errors(name, place):
-                    self._nodes[name, place] = nodes_of(self.run.places[place], name)
-                    states[name], places[name] = self.run.state_now(name, place), place
+                    self._nodes[part] = nodes_of(self.run.places[place], name)
+                    states[name] = self.run.state_now(name, place)
         self.cut_off = [name for name, state in states.items() if state.is_cut_off]
+        nodes = list(self._nodes.values())
         best = best_checkpoint(states)
-        best_in_output = output_path_of(*best) if best else None
-        output.fetch(list(self._nodes.values()), best_in_output)
-        if best and best_in_output:
-            name, path = best
-            is_inside = not best_in_output.is_absolute() and ".." not in best_in_output.parts
-            if is_inside and (output.root / best_in_output).exists():
-                self.best = str(output.root / best_in_output)
-            else:
-                self.best = path if places[name] == HERE else f"{path} at {name}"
+        if best is None:
+            output.fetch(nodes)
+        else:
+            site, path = best
+            output.fetch(nodes, best=output_path_of(site, path))
+            self.best = self._locate_checkpoint(site, path, output)
+
+    def _locate_checkpoint(self, site: str, path: str, output: OutputFolder) -> str:
+        """Where the user finds the checkpoint that `site` has saved as `path`: in the output folder
+        if it was downloaded, or else at the site.
+        """
+        in_output = output_path_of(site, path)
+        is_inside = not in_output.is_absolute() and ".." not in in_output.parts
+        if is_inside and (output.root / in_output).exists():
+            return str(output.root / in_output)
+        return path if self.run.parts()[site].place == HERE else f"{path} at {site}"
 
     # ------------------------------------------------------------ delete
 
@@ -485,13 +384,12 @@ class Teardown:
         end_relay(run.folder)
         # One part at a time, because places that share a home directory see the same folders. The
         # place from which the files were fetched comes first: only it knows what may be deleted.
-        sites = sorted(self._parts(is_syncer=False), key=lambda part: part not in self._nodes)
-        for name, place in (*sites, *self._parts(is_syncer=True)):
-            if (name, place) in self._stopped:
-                with run.recording_errors(place):
-                    self.kept += remove_part(
-                        run.places[place], name, self._nodes.get((name, place))
-                    )
+        sites = sorted(self._site_parts(), key=lambda part: part not in self._nodes)
+        for part in (*sites, *self._syncer_parts()):
+            if part in self._stopped:
+                with run.recording_errors(part.place):
+                    engine = run.places[part.place]
+                    self.kept += remove_part(engine, part.name, self._nodes.get(part))
         if invite is not None and invite.store and run.syncer_place not in run.failed_places:
             delete_run(invite.store, invite.run_id)
             found = any_name_in(store_at(invite.store))

@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
+from typing import NamedTuple
 
 from atoll.common.links.endpoint import find_invite
 from atoll.common.protocol.invite import Invite
@@ -28,8 +29,15 @@ from atoll.launcher.engines.answers import operators_invite
 from atoll.launcher.engines.calls import EngineError, printable
 from atoll.launcher.node.part import Part, PartState
 from atoll.launcher.parts import Places, in_parallel
-from atoll.launcher.placement import left_off_in, recorded_places
+from atoll.launcher.placement import PartAt, left_off_in, recorded_places
 from atoll.launcher.syncer_access import reaching
+
+
+class FoundPart(NamedTuple):
+    """Where a part was found, and in which state."""
+
+    place: str
+    state: PartState
 
 
 @dataclass
@@ -49,10 +57,11 @@ class FoundRun:
 
     def __post_init__(self) -> None:
         self.places = Places(self.name, self.folder)
-        self._recorded: list[tuple[str, str]] = []
-        """The name and place of each part that `atoll up` has recorded."""
-        self._foreign_parts: set[tuple[str, str]] = set()
-        """The names and places of parts that were found, but aren't this run's."""
+        """Each place's *engine*: the object that accesses it."""
+        self._recorded: list[PartAt] = []
+        """The parts that `atoll up` has recorded in the run's folder."""
+        self._foreign_parts: set[PartAt] = set()
+        """The parts that were found, but aren't this run's."""
         self.syncer_place = ""
         """The syncer's place; empty if it is unknown."""
 
@@ -62,25 +71,30 @@ class FoundRun:
 
         Raises SettingsError if there is no trace of the run.
         """
-        self.found, self.failed_places, self._recorded = {}, {}, recorded_places(self.folder)
-        in_parallel(self._poll, dict.fromkeys([*known, *(place for _, place in self._recorded)]))
+        self.found = {}
+        self.failed_places = {}
+        self._recorded = recorded_places(self.folder)
+        in_parallel(self._poll, dict.fromkeys([*known, *(part.place for part in self._recorded)]))
         gone = self._forget_gone_places()
         self.syncer_place = dict(self._recorded).get(SYNCER, "")
-        if self.syncer_place or not gone:
+        has_lost_syncer_place = bool(gone) and not self.syncer_place
+        if not has_lost_syncer_place:  # otherwise, any syncer that we find would be an old one
             self._find_syncer()
         self._forget_foreign_parts()
         if not (any(self.found.values()) or self.failed_places or self.folder.invite.exists()):
             raise self._not_found_error()
 
     def _forget_gone_places(self) -> set[str]:
-        """Forget the places that don't answer and that the user has given up. Returns them."""
-        given_up = {(part.name, part.on) for part in left_off_in(self.folder)}
+        """Forget the places that don't answer and that the user has dropped from the run, so that
+        they cause no error. Returns them.
+        """
+        dropped = {PartAt(part.name, part.on) for part in left_off_in(self.folder)}
         gone = {
-            place
-            for name, place in self._recorded
-            if place in self.failed_places and (name, place) in given_up
+            part.place
+            for part in self._recorded
+            if part.place in self.failed_places and part in dropped
         }
-        self._recorded = [(name, place) for name, place in self._recorded if place not in gone]
+        self._recorded = [part for part in self._recorded if part.place not in gone]
         self.failed_places = {
             place: why for place, why in self.failed_places.items() if place not in gone
         }
@@ -95,7 +109,7 @@ class FoundRun:
                 is_unrecorded = place in recorded_at and (name, place) not in self._recorded
                 if is_unrecorded or (run_ids and state.is_of_other_run(run_ids)):
                     del states[name]
-                    self._foreign_parts.add((name, place))
+                    self._foreign_parts.add(PartAt(name, place))
 
     def _not_found_error(self) -> SettingsError:
         others = [folder.root.name for folder in folders_here()]
@@ -144,28 +158,28 @@ class FoundRun:
         except EngineError as error:
             self.failed_places.setdefault(place, str(error))
 
-    def parts(self) -> dict[str, tuple[str, PartState]]:
+    def parts(self) -> dict[str, FoundPart]:
         """The place and the state of each part, by name.
 
         Places that share a home directory see each other's parts. Then the place where the part is
         active wins.
         """
-        found: dict[str, tuple[str, PartState]] = {}
+        found: dict[str, FoundPart] = {}
         for place, states in self.found.items():
             for name, state in states.items():
                 if name not in found or state.is_active:
-                    found[name] = (place, state)
+                    found[name] = FoundPart(place, state)
         return found
 
     def states(self) -> dict[str, PartState]:
         """The state of each part, by name."""
-        return {name: state for name, (_, state) in self.parts().items()}
+        return {name: part.state for name, part in self.parts().items()}
 
     def names_at(self, place: str) -> list[str]:
         """The names of the parts that were found at a place, or that `atoll up` has recorded for
         it.
         """
-        recorded = (name for name, where in self._recorded if where == place)
+        recorded = (part.name for part in self._recorded if part.place == place)
         names = dict.fromkeys([*self.found.get(place, ()), *recorded])
         return [name for name in names if (name, place) not in self._foreign_parts]
 
@@ -190,6 +204,7 @@ class FoundRun:
             # Any site could have changed the invite in the store, so don't trust its `store`.
             return replace(find_invite(self.store), store=self.store) if self.store else None
         invite = operators_invite(self.syncer)
+        # Without the run's folder, all that we know comes from the syncer's machine.
         claimed = dict.fromkeys([self.syncer.table.on, *self.syncer.places])
         unnamed = [
             place for place in claimed if place not in (HERE, *self.found, *self.failed_places)

@@ -72,6 +72,7 @@ class ModelSearch:
     """One search for a run's model, and its result. Create it with `found_model`."""
 
     run: FoundRun
+    """The run's parts (the syncer and the sites), and their places (machines or clusters)."""
     fp32: bool
     """Whether to read the weights in float32."""
     may_restart: bool
@@ -90,13 +91,14 @@ class ModelSearch:
 
     def search(self) -> None:
         """Try each source in turn, and set `parameters`. Raises EngineError."""
-        run, invite = self.run, self.run.invite()
+        run = self.run
+        invite = run.invite()
         try:
             if invite is not None:
                 self._try_log(invite)
         except EngineError as error:
             self.log_error = str(error)
-        if self.parameters is not None:
+        if self.parameters is not None:  # add what the run's last status says about the model
             self.parameters = replace(
                 self.parameters,
                 share_done=self.past.status.get("share_done", 1.0),
@@ -111,68 +113,89 @@ class ModelSearch:
 
     def _try_copies(self, invite: Invite | None) -> None:
         """Use the newest readable copy at a site. Without one, raise unless no model is lost."""
-        run = self.run
-        why_not = f"the run's log wasn't found on {run.syncer_place} (is its disk mounted?)"
-        why_not = self.log_error or (why_not if run.syncer_place else "its machine is gone")
         # Try the copies even if the log has no model: the syncer may have begun a new log on an
         # empty disk.
         copies = sorted(self._copies(), key=lambda copy: copy.saved_s, reverse=True)
-        has_checked_all = True
+        has_download_failed = False
         for copy in copies:
             try:
                 parameters = self._read_copy(copy, invite)
             except (EngineError, NotPublishedError) as error:
                 self.say(f"can't use the copy of the model at {copy.site}: {error}")
-                if isinstance(error, EngineError):
-                    has_checked_all = False
+                if isinstance(error, EngineError):  # unlike a damaged copy, this one may be fine
+                    has_download_failed = True
                 continue
-            heard = last_heard(run.states())
+            last_status = last_heard(self.run.states())  # as the sites remember it
             self.parameters = replace(
-                parameters, merges_as_new=heard.merges_as_new, training=heard.training
+                parameters, merges_as_new=last_status.merges_as_new, training=last_status.training
             )
-            self.say(f"the syncer has no model to give: {why_not}")
+            self.say(f"the syncer has no model to give: {self._why_log_has_no_model()}")
             self.say(f"using the copy that {copy.site} saved on {format_time(copy.saved_s)}")
             return
-        if not has_checked_all:
+        if has_download_failed:
             raise EngineError("the syncer has no model, and a site's copy can't be downloaded")
+        self._raise_if_model_may_exist(has_damaged_copies=bool(copies))
+
+    def _raise_if_model_may_exist(self, has_damaged_copies: bool) -> None:
+        """No source had a model. Raise unless we are sure that the run has never had one."""
+        run = self.run
         if self.has_read_log:
-            return
-        if run.syncer_place in run.failed_places or (run.failed_places and not run.syncer_place):
+            return  # the log itself says that there is no model
+        if run.syncer_place:
+            may_be_unreachable = run.syncer_place in run.failed_places
+        else:  # it could be at any place that didn't answer
+            may_be_unreachable = bool(run.failed_places)
+        if may_be_unreachable:
             raise EngineError("can't reach the syncer, which has the model")
-        if not run.syncer_place and any(run.found.values()):
+        if not run.syncer_place and any(run.found.values()):  # only sites were found
             raise EngineError("can't find the syncer: name its place with --site")
-        if copies or run.syncer is not None or run.folder.syncer_ran_flag.exists():
-            raise NoModelError(f"the syncer has no model ({why_not}), and no site has a whole copy")
+        has_syncer_run = run.syncer is not None or run.folder.syncer_ran_flag.exists()
+        if has_damaged_copies or has_syncer_run:
+            why = self._why_log_has_no_model()
+            raise NoModelError(f"the syncer has no model ({why}), and no site has a whole copy")
+
+    def _why_log_has_no_model(self) -> str:
+        if self.log_error:
+            return self.log_error
+        if not self.run.syncer_place:
+            return "its machine is gone"
+        return f"the run's log wasn't found on {self.run.syncer_place} (is its disk mounted?)"
 
     # ------------------------------------------------------------ the syncer's log
 
     def _try_log(self, invite: Invite) -> None:
-        """Try the sources 1 to 3 from the top of this module, which all use the run's log."""
+        """Get the model from the run's log, wherever that is. Raises EngineError."""
         run = self.run
-        if invite.store:
+        if invite.store:  # in a bucket or shared folder
             blobs = store_at(invite.store)
             if run.syncer is not None and blobs.get(RUN_ID) is None:
                 raise EngineError(f"this machine doesn't see the run in {invite.store}: mount that")
             self._read_log(invite, blobs)
-        elif run.syncer_place in ("", HERE) and run.folder.invite.exists():
+        elif run.syncer_place in ("", HERE) and run.folder.invite.exists():  # on this machine
             self._read_log(invite, run.folder.blobs())
         elif run.syncer is not None:
-            if has_lost_log(run.places[run.syncer_place], has_syncer_part=True):
-                return  # a restarted syncer would begin a new log, and report no model
-            try:
-                with naming_errors(SYNCER, run.syncer_place):
-                    self._ask_syncer(run.syncer, invite)
-            except (EngineError, RefusedHereError) as error:
-                nodes = run.places[run.syncer_place].files(SYNCER)
-                if not nodes:
-                    raise EngineError(str(error)) from error
-                if self.may_restart:
-                    self.say(f"{error}; reading its disk instead")
-                self._read_log(invite, self._download_log(nodes[0], invite))
-                if not self.has_read_log:
-                    raise EngineError(f"{error}. Its log is there, but can't be read") from error
+            self._try_remote_log(run.syncer, invite)
         elif run.syncer_place in run.failed_places:
             raise EngineError(run.failed_places[run.syncer_place])
+
+    def _try_remote_log(self, syncer: Part, invite: Invite) -> None:
+        """Ask the syncer on another machine for the model. If that fails, download its log."""
+        place = self.run.syncer_place
+        engine = self.run.places[place]
+        if has_lost_log(engine, has_syncer_part=True):
+            return  # a restarted syncer would begin a new log, and report no model
+        try:
+            with naming_errors(SYNCER, place):
+                self._ask_syncer(syncer, invite)
+        except (EngineError, RefusedHereError) as error:
+            nodes = engine.files(SYNCER)
+            if not nodes:  # files can't be downloaded from this kind of place
+                raise EngineError(str(error)) from error
+            if self.may_restart:  # otherwise it is no surprise that the syncer doesn't run
+                self.say(f"{error}; reading its disk instead")
+            self._read_log(invite, self._download_log(nodes[0], invite))
+            if not self.has_read_log:
+                raise EngineError(f"{error}. Its log is there, but can't be read") from error
 
     def _read_log(self, invite: Invite, blobs: Blobs) -> None:
         """Read the log in `blobs`, and set `parameters` if it has every fragment of the model."""
@@ -181,7 +204,8 @@ class ModelSearch:
             self.has_read_log = not self.run.folder.syncer_ran_flag.exists()
             return
         found = stored_model(read_run(blobs))
-        self.has_read_log, self.past = True, load_history(blobs)
+        self.past = load_history(blobs)
+        self.has_read_log = True
         if found is not None and len(found.chains) == found.layout.num_fragments:
             self.parameters = from_store(invite, self.run.folder.root, blobs, self.fp32)
 
@@ -218,17 +242,21 @@ class ModelSearch:
 
     def _download_log(self, node: PartFiles, invite: Invite) -> Blobs:
         """Download the run's log, without the weight files that the newest model doesn't need."""
-        remote_store, local_store = syncers_store(invite.run, invite.run_id), self._new_folder()
+        remote_store = syncers_store(invite.run, invite.run_id)
+        local_store = self._new_folder()
         files = [file for file in node.new_files() if file.path.is_relative_to(remote_store)]
         names = {file: str(file.path.relative_to(remote_store)) for file in files}
-        versions = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
-        node.download({file: local_store / names[file] for file in files if file not in versions})
+        weight_files = {file for file in files if names[file].startswith(f"{VERSIONS}/")}
+        # First the log's entries, which are small, and say which weight files are needed.
+        entries = [file for file in files if file not in weight_files]
+        node.download({file: local_store / names[file] for file in entries})
         blobs = store_at(str(local_store))
         found = stored_model(read_run(blobs)) if has_begun(blobs) else None
+        # A fragment's *chain* is its last full copy, and the increments after that.
         chains = () if found is None else found.chains.values()
         needed = {name for chain in chains for stored in chain.needed for name in stored.files}
         node.download(
-            {file: local_store / names[file] for file in versions if names[file] in needed}
+            {file: local_store / names[file] for file in weight_files if names[file] in needed}
         )
         return blobs
 
@@ -237,7 +265,8 @@ class ModelSearch:
     def _copies(self) -> Iterator[_SavedCopy]:
         """Yield the copy of each site that has one. Places that don't answer are skipped."""
         for site, (place, _) in self.run.parts().items():
-            pattern, nodes = COPY_PATTERN.format(site=site), {}
+            pattern = COPY_PATTERN.format(site=site)
+            nodes = {}
             with self.run.recording_errors(place):
                 for node in self.run.places[place].files(site):
                     nodes[node] = [file for file in node.new_files() if file.path.match(pattern)]

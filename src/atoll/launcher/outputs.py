@@ -81,7 +81,8 @@ def nodes_of(engine: Engine, name: str) -> list[Node]:
     """
     nodes: list[Node] = []
     for files in engine.files(name):
-        label, non_results = f"{name}.{len(nodes) + 1}" if nodes else name, files.non_results()
+        label = f"{name}.{len(nodes) + 1}" if nodes else name
+        non_results = files.non_results()
         results = [file for file in files.new_files() if file.path not in non_results]
         if all(results != list(node.written) for node in nodes):  # nodes may share their disk
             written = {file: _output_path(label, file.path) for file in results}
@@ -108,23 +109,26 @@ def remove_part(engine: Engine, name: str, nodes: Sequence[Node] | None = None) 
         for files in engine.files(name):
             files.delete_fetched([LOG])
     for node in nodes or ():
+        # A file that wasn't fetched keeps its whole checkpoint or folder on the machine.
         staying = {
             _group_of(path) for file, path in node.written.items() if file not in node.fetched
         }
         node.files.delete_fetched(
             file.path for file in node.fetched if _group_of(node.written[file]) not in staying
         )
-    sentences = []
-    for folder, left in engine.remove(name):
-        largest = printable(str(max(left, key=lambda file: file.num_bytes).path))
-        what = f"{len(left)} files, such as {largest}" if len(left) > 1 else largest
-        sentence = f"left {what} ({_format_size(left)}) in {folder} on {engine.on}"
-        if any(CHECKPOINT.search(str(file.path)) for file in left):
-            sentence += ". To resume from one of its checkpoints, you need these too"
-        if command := engine.copy_command(folder):
-            sentence += f". To get them: {command}"
-        sentences.append(sentence)
-    return sentences
+    return [_describe_leftovers(engine, folder, files) for folder, files in engine.remove(name)]
+
+
+def _describe_leftovers(engine: Engine, folder: str, files: Collection[PartFile]) -> str:
+    """A sentence that tells the user which files remain in a folder, and how to get them."""
+    largest = printable(str(max(files, key=lambda file: file.num_bytes).path))
+    what = f"{len(files)} files, such as {largest}" if len(files) > 1 else largest
+    sentence = f"left {what} ({_format_size(files)}) in {folder} on {engine.on}"
+    if any(CHECKPOINT.search(str(file.path)) for file in files):
+        sentence += ". To resume from one of its checkpoints, you need these too"
+    if command := engine.copy_command(folder):
+        sentence += f". To get them: {command}"
+    return sentence
 
 
 def _group_of(path: PurePosixPath) -> PurePosixPath:
@@ -145,8 +149,10 @@ class OutputFolder:
     """
 
     def __init__(self, run: str, run_id: str, say: Callable[[str], None]) -> None:
-        self._run, self._say = run, say
+        self._run = run
+        self._say = say
         self._origin_text = json.dumps({"run": run, "run_id": run_id})
+        """The text of the folder's file ORIGIN until `close` removes the run's ID from it."""
         self.root = next(path for path in numbered_paths(f"{run}-output") if self._may_use(path))
 
     def _may_use(self, path: Path) -> bool:
@@ -194,12 +200,11 @@ class OutputFolder:
             self._download(
                 node, [file for file in large if _checkpoint_of(node.written[file]) in wanted]
             )
-        # The run's best checkpoint may be at another site.
-        for node in nodes:
-            due = (file for file in _large_files(node) if file not in node.fetched)
-            self._download(
-                node, [file for file in due if best and node.written[file].is_relative_to(best)]
-            )
+        if best is not None:  # the run's best checkpoint may be at another site
+            for node in nodes:
+                remaining = [file for file in _large_files(node) if file not in node.fetched]
+                in_best = [file for file in remaining if node.written[file].is_relative_to(best)]
+                self._download(node, in_best)
 
     def _wanted_checkpoints(self, nodes: Sequence[Node]) -> set[PurePosixPath]:
         """Choose one checkpoint in each folder that has some: the trainer's best, or else the
@@ -215,9 +220,8 @@ class OutputFolder:
                 continue
             newest[checkpoint.parent] = checkpoint
             if path.name == TRAINER_STATE and file in node.fetched:
-                with suppress(
-                    ValueError, TypeError, KeyError, RecursionError
-                ):  # there may be no best
+                # The trainer may name no best checkpoint, and a site may have written anything.
+                with suppress(ValueError, TypeError, KeyError, RecursionError):
                     state = json.loads((self.root / path).read_bytes())
                     name = PurePosixPath(state["best_model_checkpoint"]).name
                     best[checkpoint.parent] = checkpoint.with_name(name)
@@ -230,18 +234,19 @@ class OutputFolder:
         self._create()
         targets = {file: self.root / node.written[file] for file in files}
         new = [file for file in files if not os.path.lexists(targets[file])]
-        room_bytes, left = spare_bytes(self.root), set()
+        room_bytes = spare_bytes(self.root)
+        too_large = set()
         for file in sorted(new, key=lambda file: file.num_bytes):
             room_bytes -= file.num_bytes + BLOCK_BYTES
             if room_bytes < 0:
-                left.add(file)
+                too_large.add(file)
                 del targets[file]
-        if left:
+        if too_large:
             self._say(
-                f"{self.root} has no room for {_format_size(left)} from {node.label}, "
+                f"{self.root} has no room for {_format_size(too_large)} from {node.label}, "
                 "which stay there"
             )
-        downloads = set(new) - left
+        downloads = set(new) - too_large
         if sum(file.num_bytes for file in downloads) >= LARGE_BYTES:
             self._say(f"fetching {_format_size(downloads)} from {node.label}")
         with naming_errors(node.label, node.place):

@@ -23,6 +23,7 @@ from atoll.launcher.core import POLL_S
 from atoll.launcher.engines.calls import EngineError
 from atoll.launcher.found_run import FoundRun, found_run
 from atoll.launcher.health import UNKNOWN, with_restarts_noted, with_unknown_health
+from atoll.launcher.node.part import PartState
 from atoll.launcher.node.tunnel import CONNECT_S
 from atoll.launcher.syncer_access import read_saved_status
 
@@ -35,18 +36,20 @@ class RunMonitor:
     """Polls a run that `atoll up` has started. Create it with `monitoring`."""
 
     def __init__(self, run: FoundRun, stack: ExitStack) -> None:
-        self.run, self._stack = run, stack
+        self.run = run
+        self._stack = stack
         self.watcher = Watcher(invite_at(run.folder.root))
         self._connected_to = ""
         """The place and run ID of the syncer that `watcher` polls. They change if the syncer moves.
+        Empty until `_connect` has succeeded.
         """
         self._places_polled_s = time.monotonic()
 
     def poll(self) -> Poll:
         """Poll the syncer, and correct the run's health (`health.py`). This may take seconds."""
         poll = self._ask_syncer()
-        is_wrong = not poll.answers or poll.status.get("missing")
-        if is_wrong and time.monotonic() > self._places_polled_s + PLACES_POLL_S:
+        needs_explanation = not poll.answers or poll.status.get("missing")
+        if needs_explanation and time.monotonic() > self._places_polled_s + PLACES_POLL_S:
             self.run.find([])
             self._places_polled_s = time.monotonic()
         states = self.run.states()
@@ -58,16 +61,12 @@ class RunMonitor:
 
     def _ask_syncer(self) -> Poll:
         """Poll the syncer, connecting first if needed. If it has exited, read its last status."""
-        run, place = self.run, self.run.syncer_place
-        syncer, tunnel_wait_s = run.states().get(SYNCER), 0
+        run = self.run
+        place = run.syncer_place
+        syncer = run.states().get(SYNCER)
         try:
-            target = f"{place} {run.folder.run_id}"
-            can_connect = syncer or self.watcher.invite.store
-            if self._connected_to != target and can_connect:
-                self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
-                self._connected_to = target
-                is_tunnel = syncer and syncer.is_active and place != HERE and not self.watcher.blobs
-                tunnel_wait_s = 2 * CONNECT_S if is_tunnel else 0
+            has_new_tunnel = self._connect(syncer)
+            tunnel_wait_s = 2 * CONNECT_S if has_new_tunnel else 0
             if not self._connected_to:
                 return Poll({}, run.failed_places.get(place, "its syncer isn't there"))
             if syncer and not syncer.is_active and self.watcher.blobs is None:
@@ -79,11 +78,26 @@ class RunMonitor:
                 poll = self.watcher.poll()
         except (EngineError, RefusedHereError) as error:
             return Poll({}, str(error))
-        if tunnel_wait_s and not poll.answers:
+        if has_new_tunnel and not poll.answers:
             # The syncer may have exited since its place was polled, as it does at a run's end.
             run.find([])
             return self._ask_syncer()
         return poll
+
+    def _connect(self, syncer: PartState | None) -> bool:
+        """Point `watcher` at the syncer's current place, unless it is connected there already.
+
+        `syncer` is None if it wasn't found. Returns whether this has begun to open an SSH tunnel.
+        """
+        run = self.run
+        target = f"{run.syncer_place} {run.folder.run_id}"
+        can_connect = syncer is not None or bool(self.watcher.invite.store)
+        if self._connected_to == target or not can_connect:
+            return False
+        self.watcher = self._stack.enter_context(run.reaching(invite_at(run.folder.root)))
+        self._connected_to = target
+        runs_remotely = syncer is not None and syncer.is_active and run.syncer_place != HERE
+        return runs_remotely and not self.watcher.blobs  # with `blobs`, it reads the run's files
 
 
 @contextmanager

@@ -92,7 +92,10 @@ def syncer_candidates(file: SitesFile, places: Places) -> list[SiteTable]:
     """The sites at whose places the syncer may run, the best first."""
     # Avoid spot machines, then the user's machine, which may be switched off. Prefer a place that
     # every site can reach through SSH.
-    hosts = [site for site in file.sites if file.launch.at or not site.spot] or list(file.sites)
+    hosts = list(file.sites)
+    has_store = bool(file.launch.at)
+    if not has_store:  # the run's state would be lost with a spot machine's disk
+        hosts = [site for site in hosts if not site.spot] or hosts
     hosts.sort(key=lambda site: (site.spot, site.on == HERE, not places[site.on].takes_tunnels))
     return hosts
 
@@ -108,15 +111,23 @@ def syncer_table(file: SitesFile, places: Places, place: str) -> SiteTable:
 
     Raises SettingsError if the run has no store, and the syncer's disk might not last.
     """
-    table, host = replace(file.syncer, on=place), _host_site(place, file, places)
+    engine = places[place]
+    table = replace(file.syncer, on=place)
+    host = _host_site(place, file, places)
     if host:
-        # The syncer uses that site's environment, unless [syncer] has settings of its own.
-        setup = host.setup if table.setup == file.launch.setup else table.setup
-        image = host.image if table.image == file.launch.image else table.image
-        table = replace(table, setup=setup, image=image, folder=table.folder or host.folder)
-        table = replace(table, spot=table.spot or (host.spot and places[place].is_always_paid))
-        table = replace(table, options=table.options or places[place].syncer_options(host.options))
-    if not file.launch.at and (table.spot or not places[place].can_keep_run_log):
+        # The syncer uses that site's environment, unless [syncer] has settings of its own. A value
+        # that equals the one in [launch] was only inherited from there.
+        table = replace(
+            table,
+            setup=host.setup if table.setup == file.launch.setup else table.setup,
+            image=host.image if table.image == file.launch.image else table.image,
+            folder=table.folder or host.folder,
+            # On a fixed machine, unlike in a cluster, the syncer is preempted with the site.
+            spot=table.spot or (host.spot and engine.is_always_paid),
+            options=table.options or engine.syncer_options(host.options),
+        )
+    has_store = bool(file.launch.at)
+    if not has_store and (table.spot or not engine.can_keep_run_log):
         raise SettingsError(
             f"the syncer ({place}) may lose its machine, and the run's log with it: {USE_BUCKET}, "
             "or set [syncer] on to a machine that stays"
@@ -131,6 +142,7 @@ def with_earlier_setup(syncer: Part, engine: Engine) -> Part:
     borrowed that site's environment.
     """
     before = engine.read_syncer()
+    # `brought` describes the copy of Atoll that is uploaded, and which Python runs that copy.
     if before is None or not (syncer.brought and before.brought):
         return syncer
     table = replace(syncer.table, setup=before.table.setup, folder=before.table.folder)
@@ -172,37 +184,59 @@ def _bare_part(
     for key in ("folder", "options"):
         if getattr(table, key) and key not in engine.supported_keys:
             raise SettingsError(f"{table.name}: `{key}` means nothing on {table.on}: remove it")
-    is_here, env = table.on == HERE, dict(table.env)
+    is_here = table.on == HERE
+    atoll_command = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
+    env = dict(table.env)
     if table in file.sites[1:]:  # only the first site may push to the Hugging Face Hub
         env[KEEPS_OFF_HUB] = "1"
     if file.launch.wait_for_optimizer:
         env[WAIT_FOR_OPTIMIZER] = "1"
-    # Fill in placeholders such as {batch:8}, which is divided among the M sites.
-    command, placeholders = divided("" if is_syncer else table.command, run.protocol.M)
-    if placeholders != NO_PLACEHOLDERS:
-        command, env[MARKS] = shlex.join(shlex.split(command)), placeholders.to_text()
-    atoll = (sys.executable, "-P", "-m", "atoll") if is_here else ("atoll",)
-    # The syncer borrows the Python of a site on its machine, if there is one.
-    trainer = (_host_site(table.on, file, places) if is_syncer else table) or SiteTable()
-    brought = brought_for(trainer.command, is_bucket(file.launch.at)) if engine.has_shell else None
+
+    if is_syncer:
+        command = shlex.join([*atoll_command, "syncer"])
+        # The syncer borrows the Python of a site on its machine, if there is one.
+        host = _host_site(table.on, file, places)
+        training_command = host.command if host else ""
+    else:
+        training_command = table.command
+        # Fill in placeholders such as {batch:8}, which is divided among the M sites.
+        command, placeholders = divided(table.command, run.protocol.M)
+        if placeholders != NO_PLACEHOLDERS:
+            command = shlex.join(shlex.split(command))
+            env[MARKS] = placeholders.to_text()  # tells the learner what was filled in
+
+    atoll_copy = None  # in a container or on this machine, Atoll is installed already
+    if engine.has_shell:
+        atoll_copy = brought_for(training_command, is_bucket(file.launch.at))
     table = replace(
         table,
-        command=shlex.join([*atoll, "syncer"]) if is_syncer else command,
+        command=command,
         nodes=max(table.nodes, engine.num_machines),
         image=table.image if "image" in engine.supported_keys else "",
         folder=str(engine.folder.root.absolute()) if is_here else table.folder,
         env=env,
         price_per_hour=0.0,  # a new price shouldn't restart a site
     )
-    part = Part(file.name, table, file.launch.max_alone_s, bool(file.launch.at))
-    part = structs.replace(part, port=run.service.port, atoll=atoll, brought=brought)
-    program, *words = shlex.split(part.table.command) or [""]
+    _refuse_python_on_several_nodes(table)
+    return Part(
+        run=file.name,
+        table=table,
+        max_alone_s=file.launch.max_alone_s,
+        has_store=bool(file.launch.at),
+        port=run.service.port,
+        atoll=atoll_command,
+        brought=atoll_copy,
+    )
+
+
+def _refuse_python_on_several_nodes(table: SiteTable) -> None:
+    """Raise SettingsError for `python train.py` on several nodes. `python -m` may be torchrun."""
+    program, *words = shlex.split(table.command) or [""]
     if table.nodes > 1 and Path(program).name.startswith("python") and "-m" not in words:
         raise SettingsError(
             f"{table.name} has {table.nodes} nodes, which would each train alone: start the "
             "script with `torchrun` instead of `python`. It needs no options"
         )
-    return part
 
 
 def read_secrets(file: SitesFile) -> dict[str, str]:
@@ -215,9 +249,10 @@ def read_secrets(file: SitesFile) -> dict[str, str]:
     return {name: os.environ[name] for name in file.launch.secrets}
 
 
-def routes_to_syncer(parts: list[Part], places: Places) -> dict[str, Address | SshTunnel]:
-    """How each site reaches the syncer, which is `parts[0]`. Empty if the run has a store."""
-    syncer, *sites = parts
+def routes_to_syncer(
+    syncer: Part, sites: list[Part], places: Places
+) -> dict[str, Address | SshTunnel]:
+    """How each site reaches the syncer, by the site's name. Empty if the run has a store."""
     if syncer.has_store:
         return {}
     routes: dict[str, Address | SshTunnel] = {}
@@ -233,16 +268,15 @@ def routes_to_syncer(parts: list[Part], places: Places) -> dict[str, Address | S
 
 
 def with_keys(
-    parts: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
+    syncer: Part, sites: list[Part], routes: dict[str, Address | SshTunnel], engine: Engine
 ) -> list[Part]:
     """Give each site its own invite and route, and the syncer the run's keys and settings.
 
-    The syncer is `parts[0]`, and `engine` is the syncer's engine.
+    `engine` is the syncer's engine. Returns the syncer followed by the sites.
     """
-    syncer, *sites = parts
     folder = engine.folder
     invite = read_invite(folder.invite)
-    tunnel_key = ""
+    tunnel_key = ""  # the private SSH key for all sites' tunnels; empty if none can be opened
     if engine.takes_tunnels and not syncer.has_store:
         if not folder.tunnel_key.exists():
             write_private(folder.tunnel_key, new_key().encode())
@@ -265,8 +299,8 @@ def _listening_host(syncer: Part, routes: dict[str, Address | SshTunnel], engine
     has_remote_callers = any(
         isinstance(route, Address) and not is_loopback(route.host) for route in routes.values()
     )
-    is_open = bool(syncer.table.address) or is_in_cluster or has_remote_callers
-    return "0.0.0.0" if is_open and not syncer.has_store else LOOPBACK
+    needs_open_port = bool(syncer.table.address) or is_in_cluster or has_remote_callers
+    return "0.0.0.0" if needs_open_port and not syncer.has_store else LOOPBACK
 
 
 def _syncer_with_keys(syncer: Part, folder: RunFolder, host: str, tunnel_key: str) -> Part:

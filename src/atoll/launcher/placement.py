@@ -27,7 +27,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -45,11 +45,19 @@ from atoll.launcher.outputs import OutputFolder, nodes_of, remove_part
 from atoll.launcher.parts import Places, in_parallel, syncer_candidates
 
 
+class PartAt(NamedTuple):
+    """Identifies a part at a place. After a move, one name may be found at two places."""
+
+    name: str
+    place: str
+
+
 class LeftOff(msgspec.Struct, frozen=True):
     """A part whose place the user no longer names. Stored in the run's folder."""
 
     name: str
     on: str
+    """The place."""
     is_removed: bool = False
     """Whether the part has been stopped and removed from its place."""
 
@@ -62,13 +70,12 @@ class Placement(NamedTuple):
     """Why the run's log is unavailable, so that the run needs a rescue; empty if it is fine."""
 
 
-def recorded_places(folder: RunFolder) -> list[tuple[str, str]]:
-    """The name and the place of each part that `atoll up` may have started."""
+def recorded_places(folder: RunFolder) -> list[PartAt]:
+    """The parts that `atoll up` may have started, as the run's folder records them."""
     if not folder.places_file.exists():
         return []
-    return [
-        (name, place) for name, place in json.loads(folder.places_file.read_text(encoding="utf-8"))
-    ]
+    pairs = json.loads(folder.places_file.read_text(encoding="utf-8"))
+    return [PartAt(name, place) for name, place in pairs]
 
 
 def left_off_in(folder: RunFolder) -> list[LeftOff]:
@@ -102,8 +109,12 @@ class PlaceSurvey:
     """
 
     def __init__(self, places: Places, folder: RunFolder) -> None:
-        self._places, self._folder = places, folder
-        self.recorded, self.left_off = recorded_places(folder), left_off_in(folder)
+        self._places = places
+        """Each place's *engine*: the object that accesses it."""
+        self._folder = folder
+        self.recorded = recorded_places(folder)
+        """The run's parts as of the previous `atoll up`, until `save_parts` replaces them."""
+        self.left_off = left_off_in(folder)
         self.found: dict[str, dict[str, PartState]] = {}
         """For each place that has answered, the state of each part there, by name."""
         self.unreachable: dict[str, EngineError] = {}
@@ -137,24 +148,29 @@ class PlaceSurvey:
 
     def refresh_found(self) -> None:
         """Poll the places that have answered once more, after their parts have changed."""
-        places, self.found = list(self.found), {}
+        places = list(self.found)
+        self.found = {}
         self.poll_once(places)
 
     def own_part(self, name: str, place: str) -> PartState | None:
         """A part's state at a place, if the part was found there and belongs to this run."""
         state = self.found.get(place, {}).get(name)
-        is_own = state is not None and state.stamp.partition("-")[0] in self._folder.run_ids
-        return state if is_own else None
+        if state is None:
+            return None
+        run_id = state.stamp.partition("-")[0]  # a stamp is "RUN_ID-HASH_OF_CONFIGURATION"
+        return state if run_id in self._folder.run_ids else None
 
     def _has_moved(self, name: str, old: str, new: str) -> bool:
         """Whether the part `name` is now at `new`: the machine or its disk has a new address."""
         self.poll_once([new])
-        now = self.own_part(name, new)
-        if now is None:
+        at_new = self.own_part(name, new)
+        if at_new is None:
             return False
         self.poll_once([old])
-        before = self.own_part(name, old)
-        return now.is_active or before is None or not before.is_active
+        at_old = self.own_part(name, old)
+        # Two machines that share a home directory both see the part. If it only runs at the old
+        # one, it hasn't moved.
+        return at_new.is_active or at_old is None or not at_old.is_active
 
     # ------------------------------------------------------------ names
 
@@ -163,38 +179,42 @@ class PlaceSurvey:
 
         A site that the run already knows keeps its name, so that it keeps its files and its invite.
         """
-        earlier = [*self.recorded, *((part.name, part.on) for part in reversed(self.left_off))]
-        unclaimed: dict[str, str] = {}
-        for name, place in earlier:
-            if name != SYNCER:
-                unclaimed.setdefault(name, place)
-        taken, last_args = {SYNCER, *unclaimed}, self._last_args()
-        # In this order, a site inherits the name of an earlier site with the same place and
-        # arguments, with the same place, or on the same machine at another address.
-        rules: list[Callable[[str, str, str], bool]] = [
-            lambda name, place, args: unclaimed[name] == place and last_args.get(name) == args,
-            lambda name, place, _: unclaimed[name] == place,
-            lambda name, place, _: (
-                self._is_new(place) and self._has_moved(name, unclaimed[name], place)
-            ),
-        ]
-        names: dict[int, str] = {}
-        for fits in rules:
-            for number, (place, args) in enumerate(sites):
-                if number not in names:
-                    found = next((name for name in unclaimed if fits(name, place, args)), None)
+        unclaimed = self._earlier_site_places()
+        taken = {SYNCER, *unclaimed}
+        last_args = self._last_args()
+
+        def has_same_place_and_args(name: str, place: str, args: str) -> bool:
+            return unclaimed[name] == place and last_args.get(name) == args
+
+        def has_same_place(name: str, place: str, _args: str) -> bool:
+            return unclaimed[name] == place
+
+        def has_new_address(name: str, place: str, _args: str) -> bool:
+            return self._is_new(place) and self._has_moved(name, unclaimed[name], place)
+
+        # All sites try the best match first, so that a worse match can't take a site's name.
+        names: dict[int, str] = {}  # by position in `sites`
+        for matches in (has_same_place_and_args, has_same_place, has_new_address):
+            for position, (place, args) in enumerate(sites):
+                if position not in names:
+                    found = next((name for name in unclaimed if matches(name, place, args)), None)
                     if found is not None:
-                        names[number] = found
+                        names[position] = found
                         del unclaimed[found]
-        # The others are named after their places: box, box-2, and so on.
-        for number, (place, _) in enumerate(sites):
-            if number not in names:
-                numbered = (
-                    _name_for_place(place) + (f"-{nth}" if nth > 1 else "") for nth in count(1)
-                )
-                names[number] = next(name for name in numbered if name not in taken)
-                taken.add(names[number])
-        return [names[number] for number in range(len(sites))]
+        for position, (place, _) in enumerate(sites):
+            if position not in names:
+                names[position] = _free_name(place, taken)
+                taken.add(names[position])
+        return [names[position] for position in range(len(sites))]
+
+    def _earlier_site_places(self) -> dict[str, str]:
+        """The most recent place of each site that the run has ever had, by the site's name."""
+        left_off = [PartAt(part.name, part.on) for part in reversed(self.left_off)]
+        places: dict[str, str] = {}
+        for name, place in (*self.recorded, *left_off):
+            if name != SYNCER:
+                places.setdefault(name, place)
+        return places
 
     def _is_new(self, place: str) -> bool:
         return all(place != known for _, known in self.recorded)
@@ -217,30 +237,55 @@ class PlaceSurvey:
         Call `poll_named_and_earlier` first. Raises SettingsError if the run file would move the
         syncer away from the log.
         """
-        old, chosen = dict(self.recorded).get(SYNCER, ""), file.syncer.on
         named = self.named_in(file)
-        if file.launch.at:  # the log is in a store, so the syncer can run anywhere
-            return Placement(chosen or (old if old in named else self._best_host(file)))
-        folder = self._folder
-        if not old and folder.resolved.exists() and has_begun(folder.blobs()):
-            old = HERE  # the syncer was started manually
-        may_have_log = old and (folder.syncer_ran_flag.exists() or old in (*named, *self.found))
-        if not may_have_log:
+        chosen = file.syncer.on  # empty if the user leaves the choice to Atoll
+        has_store = bool(file.launch.at)
+        if has_store:  # the log is in a bucket or shared folder, so the syncer can run anywhere
+            previous = dict(self.recorded).get(SYNCER, "")
+            return Placement(self._free_choice(file, previous))
+        log_place = self._place_of_log(named)
+        if log_place is None:
             return Placement(chosen or self._best_host(file))
-        if old not in named:  # the same machine may be named with a new address
-            moved = (place for place in named if self._has_moved(SYNCER, old, place))
-            old = next(moved, old)
-        if old in self.unreachable and old not in named:
-            why = f"the syncer's machine, {old}, doesn't answer"
-            return Placement(chosen or self._best_host(file), why)
-        if old in self.found and has_lost_log(self._places[old], SYNCER in self.found[old]):
-            why = f"the syncer's disk ({old}) no longer has the run's log"
-            return Placement(chosen or (old if old in named else self._best_host(file)), why)
-        if chosen not in ("", old):
+        why_lost = self._why_log_is_lost(log_place, named)
+        if why_lost:  # nothing ties the syncer to that place any more
+            return Placement(self._free_choice(file, log_place), why_lost)
+        if chosen not in ("", log_place):
             raise SettingsError(
-                f"the run's log is on {old}, so the syncer can't move: restore [syncer] on"
+                f"the run's log is on {log_place}, so the syncer can't move: restore [syncer] on"
             )
-        return Placement(old)
+        return Placement(log_place)
+
+    def _free_choice(self, file: SitesFile, previous: str) -> str:
+        """The place for a syncer that may run anywhere: the user's choice, or else its previous
+        place if that is still named, or else the best one.
+        """
+        if file.syncer.on:
+            return file.syncer.on
+        return previous if previous in self.named_in(file) else self._best_host(file)
+
+    def _place_of_log(self, named: list[str]) -> str | None:
+        """The place whose disk should have the run's log; None if no syncer can have begun one."""
+        folder = self._folder
+        previous = dict(self.recorded).get(SYNCER)
+        if not previous and folder.resolved.exists() and has_begun(folder.blobs()):
+            previous = HERE  # the syncer was started manually
+        if not previous:
+            return None
+        if previous in named:
+            return previous
+        if not (folder.syncer_ran_flag.exists() or previous in self.found):
+            return None  # the syncer has never answered, and its machine is gone
+        # The user may have named the same machine with a new address.
+        new_addresses = (place for place in named if self._has_moved(SYNCER, previous, place))
+        return next(new_addresses, previous)
+
+    def _why_log_is_lost(self, place: str, named: list[str]) -> str:
+        """Why the run's log at `place` is lost; empty if it isn't, as far as we know."""
+        if place in self.unreachable and place not in named:
+            return f"the syncer's machine, {place}, doesn't answer"
+        if place in self.found and has_lost_log(self._places[place], SYNCER in self.found[place]):
+            return f"the syncer's disk ({place}) no longer has the run's log"
+        return ""
 
     def named_in(self, file: SitesFile) -> list[str]:
         """The places in a run file, and for each the place where a syncer beside it would run."""
@@ -249,16 +294,16 @@ class PlaceSurvey:
 
     def _best_host(self, file: SitesFile) -> str:
         """The best place for a new syncer. Of SSH machines, the first that most sites reach."""
-        hosts = [self._places[site.on].syncer_on for site in syncer_candidates(file, self._places)]
-        hosts = [place for place in dict.fromkeys(hosts) if place in self.found] or hosts
-        with_ssh = [
-            place for place in hosts if place in self.found and self._places[place].takes_tunnels
-        ]
-        if file.launch.at or len(with_ssh) < 2:
+        candidates = syncer_candidates(file, self._places)
+        hosts = [self._places[site.on].syncer_on for site in candidates]
+        answering = [place for place in dict.fromkeys(hosts) if place in self.found]
+        if not answering:  # the caller will report this place's error
             return hosts[0]
-        sites = [
-            self._places[place] for place in {site.on for site in file.sites} if place in self.found
-        ]
+        with_ssh = [place for place in answering if self._places[place].takes_tunnels]
+        if file.launch.at or len(with_ssh) < 2:  # no site connects to it, or there is no choice
+            return answering[0]
+        site_places = {site.on for site in file.sites}
+        sites = [self._places[place] for place in site_places if place in self.found]
         num_reached: dict[str, int] = {}
         for place in with_ssh:
             num_reached[place] = sum(in_parallel(self._places[place].is_reached_by, sites))
@@ -281,32 +326,30 @@ class PlaceSurvey:
         ]
         self._save_left_off([*self.left_off, *(LeftOff(name, place) for name, place in gone)])
 
-    def save_parts(self, parts: Collection[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Save `parts` (names and places) as the run's parts, and the previous others as left off.
+    def save_parts(self, parts: Collection[PartAt]) -> list[PartAt]:
+        """Save `parts` as the run's parts, and any other recorded parts as left off.
 
         Returns the newly left-off parts whose places didn't answer.
         """
         new_places = dict(parts)
 
-        def has_new_address(name: str, place: str) -> bool:
-            return (
-                place in self.unreachable
-                and self.own_part(name, new_places.get(name, "")) is not None
-            )
+        def has_new_address(part: PartAt) -> bool:
+            """Whether the part's machine is still in the run, so there is nothing to clean up."""
+            at_new_place = self.own_part(part.name, new_places.get(part.name, ""))
+            return part.place in self.unreachable and at_new_place is not None
 
         dropped = [
-            (name, place)
-            for name, place in self.recorded
-            if (name, place) not in parts and not has_new_address(name, place)
+            part for part in self.recorded if part not in parts and not has_new_address(part)
         ]
+        # A left-off part that is back in the run loses its entry. One dropped again gets a new one.
         older = [part for part in self.left_off if (part.name, part.on) not in (*parts, *dropped)]
         left_off = [*older, *(LeftOff(name, place) for name, place in dropped)]
         self._save_left_off([self._at_current_place(part, parts) for part in left_off])
         self.recorded = list(parts)
         write_whole(self._folder.places_file, json.dumps(self.recorded))
-        return [(name, place) for name, place in dropped if place in self.unreachable]
+        return [part for part in dropped if part.place in self.unreachable]
 
-    def _at_current_place(self, part: LeftOff, parts: Collection[tuple[str, str]]) -> LeftOff:
+    def _at_current_place(self, part: LeftOff, parts: Collection[PartAt]) -> LeftOff:
         """Update a left-off part's place, if its machine has come back at another address."""
         if part.on in self.unreachable and not part.is_removed:
             for place in self.found:
@@ -329,12 +372,14 @@ class PlaceSurvey:
 
         Returns a sentence for each folder in which files remain. Raises EngineError.
         """
-        engine, sentences = self._places[part.on], []
+        engine = self._places[part.on]
+        sentences = []
         state = self.own_part(part.name, part.on)
         if state is not None:
             engine.stop(part.name)
             successor = self.own_part(part.name, dict(self.recorded).get(part.name, ""))
-            # If the part's new place shows the same files, the two places share a disk.
+            # If the part's new place shows the same files, the two places share a disk. Removing
+            # the old part would then delete the files of its successor.
             shares_folder = successor is not None and successor.stamp == state.stamp
             if not shares_folder:
                 nodes = nodes_of(engine, part.name) if output and part.name != SYNCER else None
@@ -344,6 +389,13 @@ class PlaceSurvey:
         others = [other for other in self.left_off if other != part]
         self._save_left_off([*others, LeftOff(part.name, part.on, is_removed=True)])
         return sentences
+
+
+def _free_name(place: str, taken: Collection[str]) -> str:
+    """A name for a new site at `place` that isn't taken: box, box-2, and so on."""
+    stem = _name_for_place(place)
+    names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
+    return next(name for name in names if name not in taken)
 
 
 def _name_for_place(place: str) -> str:

@@ -2,7 +2,7 @@
 
     site  <── ssh -R ──  this machine  ── ssh -L ──>  syncer
 
-`atoll up` sets the relay up when a site's connection test fails (`preparation.py`). It runs as a
+`atoll up` sets the relay up when a site's connection test fails (`site_routes.py`). It runs as a
 separate process, `atoll relay`, so that it outlives `atoll up`. The process is controlled through
 the file `up/relay.json` in the run's folder: it follows changes to that file, and exits when the
 file is deleted or the run is over. A lock file ensures that a run has only one relay.
@@ -60,15 +60,18 @@ def saved_relay(folder: RunFolder) -> Relay | None:
 
 def set_relay(folder: RunFolder, syncer: Part, relayed: Collection[str], places: Places) -> Relay:
     """Write the relay's file for the sites at the `relayed` places, without starting the relay."""
-    before, on = saved_relay(folder), syncer.table.on
-    if on == HERE:
+    before = saved_relay(folder)
+    syncer_place = syncer.table.on
+    if syncer_place == HERE:
         port = syncer.port
     else:  # keep the port, because the invites of relayed sites contain it
         port = before.port if before else free_port()
-    commands = [places[on].forward_to_syncer(port, syncer.port)] if on != HERE else []
+    commands = []
+    if syncer_place != HERE:
+        commands.append(places[syncer_place].forward_to_syncer(port, syncer.port))
     for place in relayed:
         commands += places[place].forwards_from_sites(port)
-    relay = Relay(on, port, tuple(relayed), tuple(map(tuple, commands)))
+    relay = Relay(syncer_place, port, tuple(relayed), tuple(map(tuple, commands)))
     write_whole(folder.relay, msgspec.json.encode(relay).decode())
     return relay
 

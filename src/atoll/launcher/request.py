@@ -32,7 +32,7 @@ from atoll.launcher.config.run_folder import (
     invite_at,
     refuse_taken,
 )
-from atoll.launcher.config.sites import SYNCER, SitesFile
+from atoll.launcher.config.sites import SYNCER, SitesFile, SiteTable
 from atoll.launcher.earlier_model import read_note
 from atoll.launcher.engines import USE_BUCKET
 from atoll.launcher.experiment import Experiment
@@ -98,23 +98,33 @@ class LaunchRequest:
 
         Raises SettingsError if the run file can't work at its places.
         """
-        file, folder = self.file, self.folder
-        saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
-        syncer = syncer_table(file, places, syncer_place)
-        port = parse_address(syncer.address).port if syncer.address else free_port()
-        prices = prices_of(file, places)
-        run = file.run_file(saved.protocol.M if saved else 0, **prices)
-        port = (saved or run).service.port or port  # an existing run's invites contain its port
-        run = run.with_table("service", host=LOOPBACK, port=0 if self.store else port)
-        run = self._with_earlier_progress(run, saved)
-        if run.service.ray and not self.store:
+        syncer, settings = self._syncer_and_settings(places, syncer_place)
+        if settings.service.ray and not self.store:
             raise SettingsError(f"mergers on Ray need a store: {USE_BUCKET}")
         if self.store and not is_bucket(self.store):
-            for table in (syncer, *file.sites):
+            for table in (syncer, *self.file.sites):
                 if not places[table.on].sees_folders:
                     who = f"{table.name} ({table.on})"
                     raise SettingsError(f"{who} can't see a folder: {USE_BUCKET}")
-        return run, bare_parts(file, syncer, run, places)
+        return settings, bare_parts(self.file, syncer, settings, places)
+
+    def _syncer_and_settings(
+        self, places: Places, syncer_place: str
+    ) -> tuple[SiteTable, SyncerSettings]:
+        """The completed [syncer] table, and the run file's settings with what Atoll adds."""
+        file, folder = self.file, self.folder
+        # The settings that an existing run has been using; None for a new run.
+        saved = read_run_file(folder.resolved) if folder.resolved.exists() else None
+        syncer = syncer_table(file, places, syncer_place)
+        default_port = parse_address(syncer.address).port if syncer.address else free_port()
+        # An existing run keeps its expected number of sites, M. With 0, the file's sites count.
+        settings = file.run_file(saved.protocol.M if saved else 0, **prices_of(file, places))
+        # It also keeps its port, which is in its invites.
+        port = (saved or settings).service.port or default_port
+        if self.store:
+            port = 0  # the sites only talk to the store
+        settings = settings.with_table("service", host=LOOPBACK, port=port)
+        return syncer, self._with_earlier_progress(settings, saved)
 
     def _with_earlier_progress(
         self, run: SyncerSettings, saved: SyncerSettings | None
@@ -130,16 +140,15 @@ class LaunchRequest:
             # "auto" would take the trained weights for a pretrained model, and merge a run that
             # began with a new model as a fine-tune from now on, which learns more slowly.
             start = "new" if note.merges_as_new else "auto"
-            done, training = note.share_done, note.training
+            done = note.share_done
+            training = note.training
         elif saved is not None and saved.run.done_before:
-            done, start, training = (
-                saved.run.done_before,
-                saved.run.start,
-                saved.run.training_before,
-            )
+            start = saved.run.start
+            done = saved.run.done_before
+            training = saved.run.training_before
         else:
             return run
-        if run.run.start != "auto":
+        if run.run.start != "auto":  # the user has chosen
             start = run.run.start
         return run.with_table("run", done_before=done, start=start, training_before=training)
 
@@ -148,7 +157,7 @@ class LaunchRequest:
         resume.
         """
         if not self.folder.invite.exists():
-            if not self.folder.earlier_ids:
+            if not self.folder.earlier_ids:  # a rescued run has files here, but no invite yet
                 refuse_taken(self.folder.root, "--dir")
             return
         root, invite = self.folder.root, invite_at(self.folder.invite)
@@ -190,10 +199,12 @@ class LaunchRequest:
 
     def write_folder(self, run: SyncerSettings, syncer: Part, has_remote_parts: bool) -> None:
         """Create the run's folder on this machine, or bring it up to date."""
-        folder, address = self.folder, syncer.table.address
+        folder = self.folder
+        address = syncer.table.address  # empty unless the user has set one in [syncer]
+        # A run with a store has the port 0, and doesn't use this address.
         addresses = [parse_address(address) if address else Address(LOOPBACK, syncer.port or 1)]
         has_tls = not self.store and (has_remote_parts or bool(address))
-        if not folder.invite.exists():
+        if not folder.invite.exists():  # a new run: create its keys and its invite
             folder.admit(self.file.name, [] if self.store else addresses, has_tls, self.store)
         if folder.resolved.exists():
             folder.resume(run)
@@ -202,7 +213,7 @@ class LaunchRequest:
         if has_tls:  # an existing run may have been local so far, or had another address
             self._enable_tls(addresses)
         folder.places_file.parent.mkdir(exist_ok=True)
-        delete_file(folder.fetched_flag)
+        delete_file(folder.fetched_flag)  # the run will have a newer model than `down` fetched
         if self.earlier_model is not None:
             self._record_earlier_model(self.earlier_model)
         if folder.root.parent == RUNS:

@@ -92,19 +92,25 @@ class Launch:
     """One `atoll up` command. Iterate over `run()`, and always close that generator."""
 
     def __init__(self, request: LaunchRequest) -> None:
-        self.request, self.name, self.folder = request, request.file.name, request.folder
+        self.request = request
+        self.name = request.file.name
+        self.folder = request.folder
         self.core = LaunchCore(continues=request.continues, repeat=request.repeat)
         self.places = Places(request.file.name, request.folder)
         self.progress = Progress()
         self.began_s = time.monotonic()
+        """The origin of the times shown with messages. It is reset when the syncer is started."""
         self.dashboard = ""
         """The dashboard's address, once the syncer answers. Empty if the run had already ended."""
         self.was_over = False
         """Whether the run had ended before this command, which therefore trains nothing."""
         self._preparation = Preparation(request, self.places, self.core, self.say)
         self._shown_errors: set[str] = set()
+        """The last line of each traceback that has been shown, so that it is only shown once."""
         self._stack = ExitStack()
+        """Closes tunnels and connections when `run` ends."""
         self._watcher: Watcher | None = None
+        """Polls the syncer. None until the syncer is first polled."""
 
     def say(self, name: str, what: str, output: str = "") -> None:
         """Add a message for the user. It may quote a remote machine, so it is sanitized."""
@@ -126,7 +132,7 @@ class Launch:
                     raise
             try:
                 if not self.request.detaches:
-                    yield from self._run_stage()
+                    yield from self._poll_until_next_stage()
             except EngineError:
                 if self.core.was_stopped:  # the syncer has stopped the sites, so the start failed
                     with self.folder.locked():
@@ -143,36 +149,38 @@ class Launch:
         """Prepare and start the syncer and the sites, and wait until the sites train."""
         core, preparation = self.core, self._preparation
         yield from map(self._set_doing, preparation.make_parts())
-        preparation.write_folder()
         self._tie_local_parts()
-        due, syncer = core.parts_to_start(), core.parts[SYNCER]
-        if syncer not in due and core.has_ended:
+        to_start = core.parts_to_start()
+        syncer = core.parts[SYNCER]
+        if syncer not in to_start and core.has_ended:  # an unchanged run that has finished
             core.skip_start()
             self.was_over = True
             return
-        yield from map(self._set_doing, preparation.prepare(due))
+        yield from map(self._set_doing, preparation.install(to_start))
         yield from map(self._set_doing, preparation.remove_left_off())
 
         yield self._set_doing("starting the syncer")
         self.began_s = time.monotonic()
         core.show_events_after(time.time())
-        if syncer in due:
+        if syncer in to_start:
             if self.request.store:  # lets an old syncer at another place see that it is replaced
                 documents.save(self.folder.blobs(), documents.PLACEMENT, syncer.placement.encode())
             self._restart(syncer)
         yield from self._await_syncer()
-        if core.has_ended and not core.continues:
+        if core.has_ended and not core.continues:  # only the syncer knew that the run had finished
             self.was_over = True
-            if syncer in due:  # otherwise it would keep running, to serve the model
+            if syncer in to_start:  # otherwise it would keep running, to serve the model
                 self._engine(SYNCER).stop(SYNCER)
             return
-        # Only now do we know whether the run is suspended, and needs the sites that have finished.
-        if core.is_suspended and (
-            finished := [part for part in core.parts_to_start() if part not in due]
-        ):
-            yield from map(self._set_doing, preparation.prepare(finished))
-            due += finished
-        yield from self._start_sites([part for part in due if part is not syncer])
+
+        # Only now do we know whether the run is *suspended*: unfinished, but its sites were told to
+        # exit. Those sites looked as if they had finished, but have to be started again.
+        if core.is_suspended:
+            exited_sites = [part for part in core.parts_to_start() if part not in to_start]
+            if exited_sites:
+                yield from map(self._set_doing, preparation.install(exited_sites))
+                to_start += exited_sites
+        yield from self._start_sites([part for part in to_start if part is not syncer])
         if not core.started:
             self.say("run", ALREADY_UP)
 
@@ -186,11 +194,11 @@ class Launch:
         self._list_sites(self._watcher, starts_sites=bool(sites))
         # Only after `_list_sites`, because a new site may have the data of a removed site.
         self._revoke_removed_sites(invite)
-        sites = self._preparation.connect(self.core.without_finished_sites(sites))
+        sites = self._preparation.routes.connect(self.core.without_finished_sites(sites))
         in_parallel(self._restart, sites)
         self._show_gpus(sites)
         self.core.await_sites(time.monotonic())
-        yield from self._run_stage()
+        yield from self._poll_until_next_stage()
 
     def _list_sites(self, watcher: Watcher, starts_sites: bool) -> None:
         """Tell the syncer which sites the run has now, and wait until the run accepts sites.
@@ -200,13 +208,18 @@ class Launch:
         """
         core = self.core
         commands = [shlex.split(core.parts[name].table.command) for name in core.sites]
-        has_own_data = len({data_source(words[1:]) for words in commands}) > 1
-        if starts_sites or core.is_suspended or [*core.sites] != core.status.get("listed"):
-            tell_sites(watcher.invite, SitesListed((*core.sites,), has_own_data, core.continues))
+        has_own_data = len({data_source(words[1:]) for words in commands}) > 1  # their data differ
+        has_list_changed = list(core.sites) != core.status.get("listed")
+        if starts_sites or core.is_suspended or has_list_changed:
+            tell_sites(watcher.invite, SitesListed(tuple(core.sites), has_own_data, core.continues))
             core.note_status(watcher.poll().status)
         until_s = time.monotonic() + ANSWER_S
-        reopens = core.continues and core.status.get("outcome") == "incomplete"
-        while (core.is_suspended or (reopens and core.has_ended)) and time.monotonic() < until_s:
+        will_reopen = core.continues and core.status.get("outcome") == "incomplete"
+
+        def is_about_to_resume() -> bool:
+            return core.is_suspended or (will_reopen and core.has_ended)
+
+        while is_about_to_resume() and time.monotonic() < until_s:
             time.sleep(POLL_S)
             core.note_status(watcher.poll().status)
 
@@ -240,7 +253,8 @@ class Launch:
 
     def _revoke_removed_sites(self, invite: Invite) -> None:
         """Revoke the invites of removed sites, and tell the syncer that they won't come back."""
-        for path in self.folder.own_invite("*").parents[1].glob("*/run.invite"):
+        learners_folder = self.folder.own_invite("*").parents[1]
+        for path in learners_folder.glob("*/run.invite"):
             name = path.parent.name
             if name not in self.core.parts:
                 with suppress(RefusedHereError):  # it may never have joined
@@ -271,7 +285,7 @@ class Launch:
         )
         invite = self._watcher.invite
         try:
-            yield from self._run_stage()
+            yield from self._poll_until_next_stage()
         except UnknownInviteError as error:  # this run's syncer would have accepted the invite
             # The invites contain the port, so only a new run can choose another.
             other_fix = ", or set another port in [service]" if self.core.is_new else ""
@@ -295,24 +309,34 @@ class Launch:
         if started:
             yield self._set_doing("stopping what was started")
         sites = [part for part in started if not part.is_syncer]
-        stopped = in_parallel(lambda part: self._attempt(self._stop, part), sites)
-        # Poll before the syncer is stopped. If it doesn't answer, assume that it has merged.
-        poll = self._watcher.poll() if sites and self._watcher else None
-        has_merged = poll is not None and (not poll.answers or poll.status.get("merged", 0) > 0)
-        stopped += [self._attempt(self._stop, part) for part in started if part.is_syncer]
+        were_stopped = in_parallel(lambda part: self._attempt(self._stop, part), sites)
+        may_have_merged = bool(sites) and self._may_have_merged()  # ask while the syncer still runs
+        were_stopped += [self._attempt(self._stop, part) for part in started if part.is_syncer]
+
         # Keep a run that continues an earlier model, or the next `up` would start from scratch.
         has_earlier_model = self.request.earlier_model is not None or bool(self.folder.earlier_ids)
-        has_model = has_earlier_model or (has_merged and not self.core.was_stopped)
-        if self.core.is_new and self.folder.invite.exists():
-            is_removed = not has_model and all(stopped) and self._remove_new_run(started)
+        # If the syncer itself has stopped the sites at the start, its merges aren't worth keeping.
+        has_model = has_earlier_model or (may_have_merged and not self.core.was_stopped)
+        was_created_now = self.core.is_new and self.folder.invite.exists()
+        if was_created_now:
+            is_removed = False
+            if not has_model and all(were_stopped):
+                is_removed = self._remove_new_run(started)
             if not is_removed:
                 self.say("run", f"is stopped: {self.request.repeat}, or `atoll down {self.name}`")
         yield self.progress
 
+    def _may_have_merged(self) -> bool:
+        """Whether the syncer has merged any training, or doesn't answer so that we can't tell."""
+        if self._watcher is None:
+            return False
+        poll = self._watcher.poll()
+        return not poll.answers or poll.status.get("merged", 0) > 0
+
     def _remove_new_run(self, started: list[Part]) -> bool:
         """Remove a stopped run everywhere, except for its logs. Returns whether that succeeded."""
         self._keep_logs(started)
-        removed = [self._attempt(self._remove, part) for part in self._preparation.prepared]
+        removed = [self._attempt(self._remove, part) for part in self._preparation.installed]
         if not all(removed):
             return False
         end_relay(self.folder)
@@ -375,24 +399,29 @@ class Launch:
 
     # ------------------------------------------------------------ driving the core
 
-    def _run_stage(self) -> Iterator[Progress]:
+    def _poll_until_next_stage(self) -> Iterator[Progress]:
         """Poll, and carry out the core's actions, until the core has reached its next stage."""
-        core, progress, stage = self.core, self.progress, self.core.stage
+        core = self.core
+        stage = core.stage
         while True:
             for action in core.handle(self._observe()):
                 self._carry_out(action)
-            progress.status = core.status
-            started = () if stage == "syncer" else core.sites
-            progress.parts = {
-                name: _describe_state(core.reachable_states.get(name)) for name in started
-            }
-            progress.running = sum(site.phase == "running" for site in core.sites.values())
-            for name in progress.last_lines.keys() - core.awaited_sites.keys():
-                del progress.last_lines[name]
-            yield progress
+            self._update_progress(shows_sites=stage != "syncer")
+            yield self.progress
             if core.stage != stage:
                 return
             time.sleep(POLL_S)
+
+    def _update_progress(self, shows_sites: bool) -> None:
+        """Copy what the core knows into `progress`, for the display."""
+        core, progress = self.core, self.progress
+        progress.status = core.status
+        names = core.sites if shows_sites else ()
+        progress.parts = {name: _describe_state(core.reachable_states.get(name)) for name in names}
+        progress.running = sum(site.phase == "running" for site in core.sites.values())
+        # A site's latest line of output is only shown while it starts.
+        for name in progress.last_lines.keys() - core.awaited_sites.keys():
+            del progress.last_lines[name]
 
     def _observe(self) -> Observation:
         """Poll the syncer, and then the places that the core asks for."""
@@ -402,7 +431,12 @@ class Launch:
         survey.poll_once(self.core.places_to_poll(time.monotonic(), pauses_s))
         errors = {place: str(error) for place, error in survey.unreachable.items()}
         return Observation(
-            time.monotonic(), poll.status, poll.why, survey.found, errors, poll.silent_s
+            now_s=time.monotonic(),
+            status=poll.status,
+            why_silent=poll.why,
+            states=survey.found,
+            errors=errors,
+            silent_s=poll.silent_s,
         )
 
     def _poll_syncer(self) -> Poll:
@@ -412,8 +446,11 @@ class Launch:
         """
         engine = self._engine(SYNCER)
         if self._watcher is None:
-            invite, is_here = invite_at(self.folder.root), engine.on == HERE
-            self._watcher = Watcher(invite, self.folder.blobs() if is_here else None)
+            invite = invite_at(self.folder.root)
+            local_log = self.folder.blobs() if engine.on == HERE else None
+            self._watcher = Watcher(invite, local_log)
+        # The syncer has exited, but its last answer was from before the end. A watcher that can
+        # read the syncer's files (`blobs`) finds the final status by itself.
         has_missed_end = self.core.has_ended and self.core.status.get("phase") != ENDED
         if has_missed_end and self._watcher.blobs is None:
             with suppress(EngineError):
@@ -427,7 +464,7 @@ class Launch:
             case Fail("", why):
                 raise EngineError(why)
             case Fail(name, why):
-                raise self._failure(name, why)
+                raise self._error_for(name, why)
             case PartAction():
                 self._carry_out_for_part(action)
             case _:
@@ -437,11 +474,11 @@ class Launch:
         name, engine = action.name, self._engine(action.name)
         match action.verb:
             case "show_start":
-                self.progress.last_lines[name] = latest_line(self._log_of(name, 5))
+                self.progress.last_lines[name] = latest_line(self._log_of(name, num_lines=5))
             case "show_crash":
                 self._show_crash(name)
             case "show_failure":
-                error = self._failure(name)
+                error = self._error_for(name)
                 advice = (
                     "" if self.core.has_ended else f". To start it again, {self.request.repeat}"
                 )
@@ -472,9 +509,10 @@ class Launch:
         self._shown_errors.add(error)
         self.say(name, f"has crashed, and is started again: {why}", error if is_known else output)
 
-    def _failure(self, name: str, why: str = "") -> EngineError:
+    def _error_for(self, name: str, why: str = "") -> EngineError:
         """Build the error for a failed part. Without `why`, its state or log has the reason."""
-        state, who = self.core.state_of(name), f"{name} ({self._engine(name).on})"
+        state = self.core.state_of(name)
+        who = f"{name} ({self._engine(name).on})"
         if not why and (text := self.core.explain_once(state.node.encoded_problem, name)):
             return EngineError(f"{who}: {text}")  # its log would only repeat the problem
         log = self._log_of(name)
@@ -482,9 +520,8 @@ class Launch:
             why = why or state.node.why
         else:  # the part has exited, and its start script has probably printed why
             atoll_lines = [line for line in log.splitlines() if "atoll: " in line]
-            why = (
-                state.why or last_line(atoll_lines[-1] if atoll_lines else log) or "it has stopped"
-            )
+            printed_reason = last_line(atoll_lines[-1] if atoll_lines else log)
+            why = state.why or printed_reason or "it has stopped"
         return EngineError(f"{who}: {why}", crash_excerpt(log, why))
 
     def _log_of(self, name: str, num_lines: int = NUM_SEARCHED_LINES) -> str:
@@ -503,6 +540,6 @@ def _describe_state(state: PartState | None) -> str:
         return "no answer"
     if state.phase == "running":
         return STAGE_LABELS.get(state.node.stage, state.node.stage)
-    if state.node.is_sent_home:
+    if state.node.is_sent_home:  # the syncer has told the site to exit
         return "sent home"
     return PHASE_LABELS.get(state.phase, state.phase)

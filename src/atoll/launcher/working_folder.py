@@ -51,9 +51,10 @@ def pack_working_folder(folder: Path, commands: str = "") -> PackedFolder:
 
     `commands` is the text of all training and setup commands, which is searched for file names.
     """
-    ignored, words = _ignored_in(folder), re.findall(r"[\w./-]+", commands)
-    named = {Path(word) for word in words}
-    sizes, withheld = {}, []
+    ignored = _ignored_in(folder)
+    named = {Path(word) for word in re.findall(r"[\w./-]+", commands)}
+    sizes: dict[Path, int] = {}  # of the files to upload
+    withheld = []
     for path in _files_in(folder, ignored, named):
         if ENV_FILE.fullmatch(path.name) and path not in named:
             withheld.append(path)
@@ -93,9 +94,9 @@ def _ignored_in(root: Path) -> set[Path]:
         arguments = ["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"]
         listing = subprocess.run(["git", *arguments], cwd=root, capture_output=True, check=False)
         if listing.returncode == 0:
-            return {root / os.fsdecode(name) for name in listing.stdout.split(b"\0") if name} - {
-                root
-            }
+            names = filter(None, listing.stdout.split(b"\0"))
+            # If an outer repository ignores the whole working folder, Git lists `root` itself.
+            return {root / os.fsdecode(name) for name in names} - {root}
     return set(_listed_in_gitignores(root, {}))
 
 

@@ -75,6 +75,8 @@ PROTOCOL_MAY_CHANGE = ("K", "on_quorum_loss", "guest_share")
 """The keys of [protocol] that may change when a run is resumed."""
 RUN_MAY_CHANGE = ("data", "shares", "max_held_s", "patience_s")
 """The keys of [run] that may change when a run is resumed."""
+CHECKED_ON_RESUME = tuple(key for key in SYNCER_KEYS if key not in ("job", "service"))
+"""The tables and top-level keys in which a resumed run may only have the changes above."""
 LOOPBACK = "127.0.0.1"
 RUNS = Path(".atoll", "runs")
 
@@ -256,7 +258,10 @@ class RunFolder:
 
         A bucket or shared folder may be down, so its log is only checked when it is read.
         """
-        if self.invite.exists() and not (invite := invite_at(self.invite)).store:
+        if not self.invite.exists():
+            return
+        invite = invite_at(self.invite)
+        if not invite.store:
             check_first_entry(blobs_of(self.state, invite.run))
 
     @property
@@ -314,16 +319,17 @@ class RunFolder:
         copy of the invite.
         """
         hosts = list(dict.fromkeys(address.host for address in addresses))
-        made = make_certificate(run, hosts) if has_tls else None
+        credentials = make_certificate(run, hosts) if has_tls else None
         secret = new_secret()
-        invite = invite_to(run, addresses, made.certificate_pem if made else "", secret, store)
+        pem = credentials.certificate_pem if credentials else ""
+        invite = invite_to(run, addresses, pem, secret, store)
         if store:  # first, so that a refusal leaves nothing here
             blobs = store_at(store)
             reserve(blobs, invite.run_id, store)
             blobs.create(INVITE, text_of(invite))
         self.secret.parent.mkdir(parents=True, exist_ok=True)
-        if made:
-            write_credentials(made, self.certificate, self.certificate_key)
+        if credentials:
+            write_credentials(credentials, self.certificate, self.certificate_key)
         write_private(self.secret, secret.reveal().encode())
         write_invite(self.invite, invite)
         return invite
@@ -348,44 +354,44 @@ class RunFolder:
         invites.
         """
         self.check_version()
-        kept = read_run_file(self.resolved)
-        old, old_service = kept.run, kept.service
+        saved = read_run_file(self.resolved)
+        old_run, old_service = saved.run, saved.service
         # `atoll up` sets these two values, so the run file doesn't have them.
         asked = asked.with_table(
-            "run", done_before=old.done_before, training_before=old.training_before
+            "run", done_before=old_run.done_before, training_before=old_run.training_before
         )
         asked = asked.with_table(
             "service", host=old_service.host, port=old_service.port, standby=old_service.standby
         )
-        fixed = [key for key in SYNCER_KEYS if key not in ("job", "service")]
-        is_longer = asked.run.unit == old.unit and asked.run.budget > old.budget
-        changes = [
+        is_longer = asked.run.unit == old_run.unit and asked.run.budget > old_run.budget
+        forbidden = [
             change
-            for change in differences(kept, asked, fixed)
-            if change.key.removeprefix("protocol.") not in PROTOCOL_MAY_CHANGE
-            and change.key.removeprefix("run.").partition(".")[0] not in RUN_MAY_CHANGE
-            and not (change.key.removeprefix("run.") in BUDGET_KEYS and is_longer)
+            for change in differences(saved, asked, CHECKED_ON_RESUME)
+            if not _may_change(change.key, is_longer)
         ]
-        if changes:
+        if forbidden:
             raise SettingsError(
                 f"the run in {self.root} has different settings from the run file: "
-                f"{'; '.join(map(str, changes))}. These can't change once a run has started: "
+                f"{'; '.join(map(str, forbidden))}. These can't change once a run has started: "
                 "restore them, or start a new run in another folder"
             )
         if is_longer:
             delete_file(self.report)  # the run continues, so the report is outdated
-            if old.budget and old.share_skipped:  # it skips the same steps as before
-                done_before = old.done_before * old.budget / asked.run.budget
+            if old_run.budget and old_run.share_skipped:
+                # `done_before` is the fraction of the budget that an earlier run has trained. The
+                # 400 steps that were 0.4 of 1,000 are 0.2 of 2,000.
+                done_before = old_run.done_before * old_run.budget / asked.run.budget
                 asked = asked.with_table("run", done_before=done_before)
-        if asked != kept:
-            self.begin(asked)
+        if asked != saved:
+            self.begin(asked)  # rewrites `run.toml`
         return asked
 
     def syncer_options(self, new: bool) -> SyncerOptions:
         """The options for starting this run's syncer."""
         from atoll.syncer.service import SyncerOptions  # deferred: only a syncer needs it
 
-        has_tls, earlier = self.certificate.exists(), Account()
+        has_tls = self.certificate.exists()
+        earlier = Account()
         if self.earlier_account.exists():
             earlier = msgspec.json.decode(self.earlier_account.read_bytes(), type=Account)
         return SyncerOptions(
@@ -394,7 +400,7 @@ class RunFolder:
             new,
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,
-            letters=self.is_shared,
+            letters=self.is_shared,  # exchange messages as files in the store
             scratch=self.root.absolute(),
             earlier=earlier,
         )
@@ -445,6 +451,19 @@ class RunFolder:
         if self.root.parent == RUNS:
             delete_if_empty(RUNS, RUNS.parent)
         return others
+
+
+def _may_change(key: str, is_longer: bool) -> bool:
+    """Whether a resumed run may change the setting `key`, such as "protocol.K".
+
+    `is_longer` says whether its budget has been raised.
+    """
+    key_in_run = key.removeprefix("run.")
+    if key_in_run in BUDGET_KEYS and is_longer:
+        return True
+    if key_in_run.partition(".")[0] in RUN_MAY_CHANGE:  # this includes keys like "shares.a"
+        return True
+    return key.removeprefix("protocol.") in PROTOCOL_MAY_CHANGE
 
 
 def run_file_name(run: str) -> str:
@@ -542,14 +561,15 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
     change.
     """
     refuse_taken(path, option)
-    disk, place = Disk(), Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
+    disk = Disk()
+    target = Path(os.path.abspath(path))  # noqa: PTH100  # don't resolve symlinks
     try:
-        place.parent.mkdir(parents=True, exist_ok=True)
-        drafts = TemporaryDirectory(prefix=f".{place.name}-", dir=place.parent)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        drafts = TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent)
     except OSError as error:
         raise SettingsError(f"can't write next to {path}: {error.strerror}") from error
     with drafts:
-        temporary = Path(drafts.name, place.name)
+        temporary = Path(drafts.name, target.name)
         temporary.mkdir()
         yield temporary
         for written in (*temporary.rglob("*"), temporary):
@@ -558,8 +578,8 @@ def whole_folder(path: Path, option: str) -> Iterator[Path]:
             else:
                 disk.fsync_file(written)
         refuse_taken(path, option)
-        temporary.rename(place)
-    disk.fsync_dir(place.parent)
+        temporary.rename(target)
+    disk.fsync_dir(target.parent)
 
 
 def watcher_at(run: Path) -> Watcher:

@@ -4,6 +4,9 @@
 time and cost (`read_setup`). Each command ignores the keys that only the other needs. The tables
 are split off before the syncer gets the run's settings, so learners never see them.
 
+`plain` is a file's content as `tomllib` returns it. The classes in `prediction_input` define the keys
+that `atoll plan` reads.
+
 The docstrings of the tables' fields are also the text of docs/settings.md.
 """
 
@@ -24,7 +27,10 @@ from atoll.launcher.config.run_file import SYNCER_TABLES, parse, read_run_file, 
 from atoll.simulator import prediction_input
 from atoll.syncer.settings import SyncerSettings, from_table
 
-SYNCER, HERE = "syncer", "here"
+SYNCER = "syncer"
+"""The syncer's name, and that of its table."""
+HERE = "here"
+"""The value of `on` that means the user's own machine."""
 TABLES = ("launch", SYNCER, "site")
 is_site_name = re.compile(r"(?=.{1,40}\Z)[A-Za-z0-9]+([_-][A-Za-z0-9]+)*").fullmatch
 _GPUS = re.compile(r"([\w.-]+:)?[0-9]+")
@@ -156,11 +162,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     tables = plain.get("site", [])
     if not isinstance(tables, list):
         raise SettingsError("[site]: write [[site]], once for each site")
-    named = [("site", table) for table in tables]
-    named += [(key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES)]
-    for key, table in named:
-        if not isinstance(table, Mapping):
-            raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
+    _check_are_tables(plain, tables)
     settings["run"] = {"run": name, **settings.get("run", {})}
     launch = from_table(LaunchTable, plain.get("launch", {}), "launch")
     syncer = _site_table(plain.get(SYNCER, {}), prediction_input.SyncerPlace, SYNCER, launch)
@@ -170,21 +172,7 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
 
     if not tables:
         raise SettingsError('there are no sites: add a [[site]] with name = "a" and on = "here"')
-    sites = []
-    for table in tables:
-        if "name" not in table or not table.get("on"):
-            raise SettingsError('each [[site]] needs a name and a place, such as on = "ssh://box"')
-        for key in ("address", "disk_gb"):
-            if key in table:
-                name = table["name"]
-                raise SettingsError(f"site {name}: {key} belongs in [syncer]: move it there")
-        site = _site_table(table, prediction_input.PredictedSite, f"site {table['name']}", launch)
-        if not site.command:
-            raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
-        placeholders_in(site.command)  # raises for an invalid placeholder
-        for own_name in names_of(site.name, site.count):
-            command = site.command.replace("{site}", own_name)
-            sites.append(replace(site, name=own_name, command=command, count=1))
+    sites = [site for table in tables for site in _sites_from(table, launch)]
     names = [SYNCER, *(site.name for site in sites)]
     for taken in names:
         if names.count(taken) > 1:
@@ -192,6 +180,32 @@ def sites_in(plain: Mapping[str, Any], name: str = "") -> SitesFile:
     file = SitesFile(settings["run"]["run"], settings, launch, syncer, tuple(sites))
     file.run_file(price_per_hour=1.0)  # to check the rest. The real prices depend on the engines
     return file
+
+
+def _check_are_tables(plain: Mapping[str, Any], site_tables: list[Any]) -> None:
+    """Raise SettingsError if a table's name is used for a value, as in `launch = "x"`."""
+    named = [("site", table) for table in site_tables]
+    named += [(key, plain.get(key, {})) for key in ("launch", SYNCER, *SYNCER_TABLES)]
+    for key, table in named:
+        if not isinstance(table, Mapping):
+            raise SettingsError(f"{key} = {table!r}: this has to be a table of settings")
+
+
+def _sites_from(table: Mapping[str, Any], launch: LaunchTable) -> list[SiteTable]:
+    """Validate one [[site]] table, and expand it into its `count` sites. Raises SettingsError."""
+    if "name" not in table or not table.get("on"):
+        raise SettingsError('each [[site]] needs a name and a place, such as on = "ssh://box"')
+    for key in ("address", "disk_gb"):
+        if key in table:
+            raise SettingsError(f"site {table['name']}: {key} belongs in [syncer]: move it there")
+    site = _site_table(table, prediction_input.PredictedSite, f"site {table['name']}", launch)
+    if not site.command:
+        raise SettingsError(f"site {site.name} has nothing to run: set [launch] command")
+    placeholders_in(site.command)  # raises for an invalid placeholder
+    return [
+        replace(site, name=name, command=site.command.replace("{site}", name), count=1)
+        for name in names_of(site.name, site.count)
+    ]
 
 
 def read_sites(path: Path, name: str) -> SitesFile:
@@ -235,8 +249,9 @@ def _for_prediction(plain: Mapping[str, Any]) -> dict[str, Any]:
             "`atoll plan` needs the model's size and the sites' speed: add params = 1e9 at the "
             "top, and step_s = 2 and up_mbit_s = 100 to each [[site]], with your own values"
         )
-    run, length = file.settings["run"], {}
-    if not {"tokens", "steps"} & plain.keys():
+    length = {}
+    if "tokens" not in plain and "steps" not in plain:  # use the budget in [run] instead
+        run = file.settings["run"]
         length = {"tokens": run.get("budget_tokens", 0), "steps": run.get("budget_steps", 0)}
     syncer = only(plain.get(SYNCER, {}), prediction_input.SyncerPlace)
     return {**length, **only(plain, prediction_input.Setup), SYNCER: syncer, "site": sites}

@@ -50,13 +50,14 @@ def frozen_tensors(
             f"the run doesn't contain its {len(digests)} frozen tensors, and its sites didn't "
             f"load them from the Hub. {FIX}"
         )
-    missing: dict[str, list[str]] = {}
+    missing: dict[str, list[str]] = {}  # names by digest: several tensors may be equal
     for name, wanted in digests.items():
         missing.setdefault(FrozenDigest.read(wanted).sha256, []).append(name)
     # A learner may have cast the values when it loaded them, so try each dtype. The dtype that
     # matched most recently is tried first.
     dtypes = [torch.float32, torch.bfloat16, torch.float16]
-    for stored in _tensors_in(Path(chosen) if chosen and Path(chosen).exists() else _fetch(base)):
+    is_local = bool(chosen) and Path(chosen).exists()
+    for stored in _tensors_in(Path(chosen) if is_local else _fetch(base)):
         for dtype in dtypes:
             as_stored = dtype == torch.float32 or not stored.is_floating_point()
             tensor = stored if as_stored else stored.to(dtype)
@@ -89,10 +90,10 @@ def _fetch(name: str) -> Path:
         raise SettingsError(f"can't download the base model {name} ({why}). {FIX}") from error
 
 
-def _tensors_in(place: Path) -> Iterator[Tensor]:
-    files = [place] if place.is_file() else sorted(place.glob("*.safetensors"))
+def _tensors_in(path: Path) -> Iterator[Tensor]:
+    files = [path] if path.is_file() else sorted(path.glob("*.safetensors"))
     if not files:
-        raise SettingsError(f"{place} has no safetensors files. {FIX}")
+        raise SettingsError(f"{path} has no safetensors files. {FIX}")
     for file in files:
         try:
             with safe_open(file, "pt") as opened:

@@ -44,26 +44,33 @@ class FollowedRun:
         self._tensors = {**described.tensors, **described.frozen}
         self._watcher = Watcher(invite)
         self._tokens = 0
-        self._newest = 0
-        """The sum of the fragments' versions in the syncer's latest status."""
+        """The number of tokens that the run has trained on, from the syncer's latest status."""
+        self._newest_version = 0
+        """The model's version in that status. A model is synced in *fragments*, and its version is
+        the sum of theirs."""
         self._wants_stop = False
+        """Set by `stop`. The next poll, in either thread, passes the request to the syncer."""
         self._has_final = False
+        """Whether the run has ended, and its last version is downloaded."""
         self._follower: Follower | None = None
+        """Downloads the model for `refresh`. An iteration has a follower of its own."""
         self._loaded: tuple[int, ...] = ()
+        """The version of each fragment that `refresh` has last loaded into the model."""
 
     def __iter__(self) -> Iterator[int]:
         """Iterate until the run has ended and its last version is loaded. Raises LinkError if the
         syncer hasn't answered for ten minutes.
         """
-        while self._phase() not in ("training", "finishing", "ended"):
+        while self._poll_phase() not in ("training", "finishing", "ended"):
             time.sleep(POLL_S)
         with follow_run(self._watcher.invite) as follower, thread_pool("follow", 1) as pool:
             evaluated: tuple[int, ...] = ()
             while True:
-                self._poll(follower, fetches=not self._wants_stop)
+                self._poll_and_download(follower, wants_newest=not self._wants_stop)
                 if follower.versions != evaluated:
                     evaluated = follower.versions
                     follower.load_into(self._tensors)
+                    # The thread only polls while the caller has control, so no lock is needed.
                     is_evaluated = Event()
                     watching = pool.submit(self._watch_for_end, follower, is_evaluated)
                     try:
@@ -84,7 +91,7 @@ class FollowedRun:
         """
         if self._follower is None:
             self._follower = follow_run(self._watcher.invite)
-        self._poll(self._follower, fetches=True, patience_s=POLL_S)
+        self._poll_and_download(self._follower, wants_newest=True, patience_s=POLL_S)
         if self._follower.versions != self._loaded:
             self._loaded = self._follower.versions
             self._follower.load_into(self._tensors)
@@ -102,7 +109,7 @@ class FollowedRun:
             self._follower = None
 
     def report(self, loss: float) -> None:
-        """Show a held-out loss on the run's dashboard."""
+        """Show a downloaded-out loss on the run's dashboard."""
         tell_evaluation(self._watcher.invite, loss)
 
     def stop(self) -> None:
@@ -110,21 +117,24 @@ class FollowedRun:
         self._wants_stop = True
 
     def _watch_for_end(self, follower: Follower, is_evaluated: Event) -> None:
+        """Poll until `is_evaluated` is set, and download the final version if the run ends."""
         while not is_evaluated.wait(POLL_S):
-            self._poll(follower, fetches=False)
+            self._poll_and_download(follower, wants_newest=False)
 
-    def _poll(self, follower: Follower, fetches: bool, patience_s: float = 60.0) -> None:
-        """Check the run's status. Download the newest version if `fetches` or the run has ended."""
+    def _poll_and_download(
+        self, follower: Follower, wants_newest: bool, patience_s: float = 60.0
+    ) -> None:
+        """Poll the run. Download its newest version if that is wanted, or the run has ended."""
         if self._has_final:
             return
-        has_ended = self._phase() == "ended"
-        if fetches or has_ended:
-            with suppress(LinkBrokenError):  # `_phase` raises if the link stays down
-                held = follower.poll(patience_s)
+        has_ended = self._poll_phase() == "ended"
+        if wants_newest or has_ended:
+            with suppress(LinkBrokenError):  # `_poll_phase` raises if the link stays down
+                downloaded = follower.poll(patience_s)
                 # A store may show the last versions later than it shows the status.
-                self._has_final = has_ended and sum(held) >= self._newest
+                self._has_final = has_ended and sum(downloaded) >= self._newest_version
 
-    def _phase(self) -> str:
+    def _poll_phase(self) -> str:
         """Poll the syncer, and return the run's phase (the last known phase if there is no answer).
 
         This also updates the token count and the newest version, and sends a pending request to
@@ -137,7 +147,7 @@ class FollowedRun:
                 f"{who} for run {invite.run!r} hasn't answered for {poll.silent_s:.0f} s "
                 f"({poll.why}): get {who} running again, then restart this script"
             )
-        if poll.why and not poll.silent_s:
+        if poll.why and not poll.silent_s:  # the first poll without an answer
             text = "%s isn't responding; waiting up to %.0f s for run %r: %s"
             log.warning(text, who, LONGEST_SILENCE_S, invite.run, poll.why)
         phase = str(poll.status.get("phase", ""))
@@ -145,7 +155,9 @@ class FollowedRun:
             with suppress(UnreachableError):  # try again next time
                 ask_to_stop(invite)
         self._tokens = int(poll.status.get("trained", 0))
-        self._newest = sum(fragment["version"] for fragment in poll.status.get("fragments", ()))
+        self._newest_version = sum(
+            fragment["version"] for fragment in poll.status.get("fragments", ())
+        )
         return phase
 
 

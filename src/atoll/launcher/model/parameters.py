@@ -1,9 +1,12 @@
-"""Reads a run's merged model: from its syncer, or from its log if no syncer is running.
+"""Reads a run's merged model: from its syncer, or from its log (the syncer's files).
 
 `parameters_at` picks the source and returns `Parameters`, which `export.py` writes to a folder.
-Reading never changes the run. Tensors are read lazily, in *tiles* (the pieces in which fragments
-are stored and sent), so the model needn't fit into memory. Every file is checked against its
-digest.
+Reading never changes the run. Tensors are read lazily, so the model needn't fit into memory. Every
+file is checked against its digest.
+
+The model is divided into *fragments*, each with its own version. A fragment is stored and sent in
+*tiles*, and a tile consists of *spans*: ranges of values from one tensor each. A `Follower`
+downloads tiles. A *snapshot* is a point in the log whose versions are kept for a while.
 
 The run keeps its model in fp32. Unless `fp32` is set, each tensor is cast to the dtype that it has
 at the site that described the model.
@@ -48,7 +51,8 @@ from atoll.syncer.settings import SyncerSettings
 from atoll.tensors import Layout
 from atoll.tensors.tiles import Tile, TileSpan
 
-FOLLOW_S = 60.0
+PATIENCE_S = 60.0
+"""How long each request may wait for the syncer or the store."""
 Source = Literal["syncer", "store", "snapshot", "site's copy", "fetched model"]
 
 
@@ -114,7 +118,7 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
         return from_snapshot(RunFolder(run), snapshot, fp32)
     invite = invite_at(run)
     status = {} if invite.store else fetch_status(invite)  # with a store, the syncer isn't needed
-    phase = status.get("phase")
+    phase = status.get("phase")  # None if no syncer was asked, or none has answered
     # Prefer the log at the end of a run: the syncer may exit in the middle of the download.
     blobs = store_of(run) if phase in (None, FINISHING, ENDED) else None
     if blobs is not None:
@@ -129,10 +133,10 @@ def parameters_at(run: Path, snapshot: int | None = None, fp32: bool = False) ->
 def from_syncer(invite: Invite, fp32: bool = False) -> Parameters:
     """Download the model from the syncer."""
     try:
-        until_s = time.monotonic() + FOLLOW_S
+        until_s = time.monotonic() + PATIENCE_S
         with closing(FirstContact(endpoint_of(invite.watch_only()), until_s)) as contact:
             files = contact.model_files()
-        reader = _TensorReader(invite.run, follow_run(invite, FOLLOW_S), files, fp32)
+        reader = _TensorReader(invite.run, follow_run(invite, PATIENCE_S), files, fp32)
         return reader.parameters("syncer")
     except LinkError as error:
         status = error.status if isinstance(error, RefusedError) else 0
@@ -233,13 +237,17 @@ class _TensorReader:
         chains: Mapping[int, Chain] | None = None,
     ):
         weakref.finalize(self, follower.close)
-        self._run, self._follower, self._is_fixed = run, follower, chains is not None
+        self._run = run
+        self._follower = follower
+        self._is_snapshot = chains is not None
         self._files = files
         self._dtypes = {} if fp32 else files.dtypes
         self._bf16_names = {name for name, dtype in self._dtypes.items() if dtype == "bfloat16"}
         layout = follower.layout
         fragments = range(layout.num_fragments)
-        self._chains = dict(chains or {at: follower.chain(at, FOLLOW_S) for at in fragments})
+        self._chains = dict(
+            chains or {each: follower.chain(each, PATIENCE_S) for each in fragments}
+        )
         self._specs = {spec.name: spec for spec in layout.tensors}
         self._spans: dict[str, dict[int, dict[int, list[TileSpan]]]] = {
             name: {} for name in self._specs
@@ -277,24 +285,28 @@ class _TensorReader:
         return flat.view(spec.shape)
 
     def _read(self, fragment: int, spans: Mapping[int, list[TileSpan]], flat: Tensor) -> None:
-        """Copy a tensor's `spans` in one fragment into `flat`."""
+        """Copy a tensor's `spans` in one fragment, by tile number, into `flat`."""
 
-        def take(tile: Tile, values: Tensor) -> None:
+        def copy_from_tile(tile: Tile, values: Tensor) -> None:
             for span in spans[tile.number]:
                 flat[span.in_tensor] = values[span.in_tile]
             if len(tile.spans) > 1:
                 self._cached_tiles[fragment] = (tile, values)
 
-        cached = self._cached_tiles.get(fragment)
-        if cached is not None and [cached[0].number] == [*spans]:
-            return take(*cached)
+        if fragment in self._cached_tiles:
+            tile, values = self._cached_tiles[fragment]
+            if list(spans) == [tile.number]:  # a small tensor, in the same tile as the previous one
+                copy_from_tile(tile, values)
+                return
         chain = self._chains[fragment]
         try:
-            return self._follower.tiles(
-                chain, fragment, list(spans), take, FOLLOW_S, self._bf16_names
+            self._follower.tiles(
+                chain, fragment, list(spans), copy_from_tile, PATIENCE_S, self._bf16_names
             )
         except (TileDamaged, RefusedError) as error:
-            newest = chain if self._is_fixed else self._follower.chain(fragment, FOLLOW_S)
+            # The run deletes a chain's files once it has written a new full copy. If it hasn't,
+            # the error has another cause.
+            newest = chain if self._is_snapshot else self._follower.chain(fragment, PATIENCE_S)
             if newest.full.name == chain.full.name:
                 raise
             raise MovedOnError(

@@ -4,6 +4,10 @@ This recovers a model when the syncer's log isn't available. The copy is written
 `learner/distributed/saved_shard.py`: each process of the site has a folder with its shard of every
 fragment. To find out which values are in which file, we recompute how the model was divided among
 the processes. Every file is verified before any tensor is read.
+
+A *fragment* is a piece of the model with its own version. A process's file for a fragment has one
+flat tensor, "values". That is a sequence of *portions*, one for each tile (unit of transfer), and
+each portion holds *slices*: ranges of the values that the process has of one tensor.
 """
 
 from __future__ import annotations
@@ -32,6 +36,13 @@ from atoll.learner.distributed.saved_shard import (
 from atoll.tensors import Layout, TensorSpec
 
 
+class _Shard(NamedTuple):
+    """The folder of one process of the site, and the description in it."""
+
+    folder: Path
+    description: ShardDescription
+
+
 class _StoredSlice(NamedTuple):
     """Where a slice of a tensor is stored: at offset `start + placed.at` of the values in `file`.
 
@@ -51,30 +62,28 @@ def from_site_copy(folders: Sequence[Path], run_id: str | None, fp32: bool = Fal
     """
     try:
         shards = _newest_shards(folders, run_id)
-        first = shards[0][1]
+        first = shards[0].description
         layout = Layout.from_dict(first.layout)
-        division = Division(layout, [description.boxes for _, description in shards])
-        versions, slices = _check_shards([folder for folder, _ in shards], division, first.run_id)
+        division = Division(layout, [shard.description.boxes for shard in shards])
+        versions, slices = _check_shards([shard.folder for shard in shards], division, first.run_id)
         files = model_files_in(msgspec.json.encode(first.files))
         fragments = range(layout.num_fragments)
-        done = max(share_done_in(fragment_file(shards[0][0], fragment)) for fragment in fragments)
+        first_files = [fragment_file(shards[0].folder, fragment) for fragment in fragments]
+        share_done = max(map(share_done_in, first_files))
     except READ_ERRORS as error:
         raise NotPublishedError(str(error)) from error
     specs = {spec.name: spec for spec in layout.tensors}
     dtypes = {} if fp32 else files.dtypes
 
     def read(name: str) -> Tensor:
-        return _read_tensor(specs[name], slices[name]).to(
-            getattr(torch, dtypes.get(name, "float32"))
-        )
+        dtype = getattr(torch, dtypes.get(name, "float32"))
+        return _read_tensor(specs[name], slices[name]).to(dtype)
 
     tensors = LazyTensors(specs, read)
-    return Parameters(first.run, layout, tensors, versions, "site's copy", files, done)
+    return Parameters(first.run, layout, tensors, versions, "site's copy", files, share_done)
 
 
-def _newest_shards(
-    folders: Sequence[Path], run_id: str | None
-) -> list[tuple[Path, ShardDescription]]:
+def _newest_shards(folders: Sequence[Path], run_id: str | None) -> list[_Shard]:
     """The newest folder of each process and its description, in order of rank.
 
     There may be leftover folders, because the site may have had a different number of processes
@@ -88,8 +97,8 @@ def _newest_shards(
             (folder / DESCRIPTION).read_bytes(), type=ShardDescription
         )
         if run_id in (None, description.run_id):
-            by_rank[description.rank] = (folder, description)
-    num_processes = by_rank[0][1].num_processes if 0 in by_rank else 1
+            by_rank[description.rank] = _Shard(folder, description)  # replaces an older one
+    num_processes = by_rank[0].description.num_processes if 0 in by_rank else 1
     for rank in range(num_processes):
         if rank not in by_rank:
             raise ValueError(f"the shard of process {rank} is missing")
@@ -100,14 +109,14 @@ def _check_shards(
     folders: Sequence[Path], division: Division, run_id: str
 ) -> tuple[tuple[int, ...], dict[str, list[_StoredSlice]]]:
     """Verify all files. Returns each fragment's version, and where each tensor is stored."""
-    versions: dict[int, tuple[int, str]] = {}
+    versions: dict[int, tuple[int, str]] = {}  # as `read_fragment` returns them, number first
     slices: dict[str, list[_StoredSlice]] = {spec.name: [] for spec in division.layout.tensors}
     for rank, folder in enumerate(folders):
-        about = about_shard(run_id, division, rank)
+        expected_metadata = about_shard(run_id, division, rank)
         for fragment, portions in enumerate(division.portions(rank)):
             file = fragment_file(folder, fragment)
             try:
-                _, version = read_fragment(file, about)
+                _, version = read_fragment(file, expected_metadata)
             except READ_ERRORS as error:
                 raise ValueError(f"fragment {fragment} of process {rank}: {error}") from error
             if versions.setdefault(fragment, version) != version:
@@ -130,6 +139,8 @@ def _read_tensor(spec: TensorSpec, slices: list[_StoredSlice]) -> Tensor:
         with safe_open(path, "pt") as file:
             at = start + placed.at
             values = file.get_slice("values")[at : at + placed.numel]
-        numbers = torch.arange(placed.slice.start, placed.slice.stop, device="cpu")
-        flat[box.position(numbers)] = values if placed.mask is None else values[placed.mask]
+        if placed.mask is not None:  # the range also has values that aren't this process's
+            values = values[placed.mask]
+        indices_in_box = torch.arange(placed.slice.start, placed.slice.stop, device="cpu")
+        flat[box.position(indices_in_box)] = values
     return flat.view(spec.shape)
