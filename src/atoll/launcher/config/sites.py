@@ -4,8 +4,8 @@
 time and cost (`read_setup`). Each command ignores the keys that only the other needs. The tables
 are split off before the syncer gets the run's settings, so learners never see them.
 
-`plain` is a file's content as `tomllib` returns it. The classes in `prediction_input` define the keys
-that `atoll plan` reads.
+`plain` is a file's content as `tomllib` returns it. The classes in `prediction_input` define the
+keys that `atoll plan` reads.
 
 The docstrings of the tables' fields are also the text of docs/settings.md.
 """
