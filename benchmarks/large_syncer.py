@@ -46,7 +46,7 @@ from atoll.common.protocol.passes import Role
 from atoll.common.protocol.tls import client_context, server_context
 from atoll.core.ids import PseudoGradient
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
 from atoll.tensors.settings import OuterSettings, Rule
 from atoll.tensors.tiles import HEADER_BYTES, TILE_NUMEL, bytes_of, file_bytes
 
@@ -206,7 +206,7 @@ def check(rounds: Rounds, rule: Rule, fragment: int, values: torch.Tensor, versi
     tiles = tuple(tile for tile in tiles if tile.group == tiles[0].group)
     pseudo_gradients = [
         TiledPseudoGradient(
-            [measured(use, tile, sent.file(tile.size)[0]) for tile in tiles], 1 / rounds.M
+            [measure_tile(use, tile, sent.file(tile.size)[0]) for tile in tiles], 1 / rounds.M
         )
         for sent in rounds.pseudo_gradients
     ]

@@ -101,7 +101,7 @@ def measure(delay_ms: int | None, step_s: float, seconds: float) -> str:
         patch.start()
     with tempfile.TemporaryDirectory() as root:
         service = SyncerService(
-            settings, SyncerOptions(root, SECRET, new=True, letters=delay_ms is not None)
+            settings, SyncerOptions(root, SECRET, new=True, uses_mailbox=delay_ms is not None)
         )
         address = service.start()
         syncer_address, store = (Address("127.0.0.1", address.port),), f"{root}/{RUN}"

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from atoll.tensors import FragmentLayout, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile, packed, unpack_
 from atoll.tensors.tiles import TILE_NUMEL, tiles_of
@@ -30,7 +30,8 @@ def averaged(
         tiles, pseudo_gradients = list(grouped), []
         for number, (vector, share) in enumerate(zip(vectors, shares, strict=True)):
             sent = [
-                measured(kernels, each, TileFile.of(codec, packed(each, vector))) for each in tiles
+                measure_tile(kernels, each, TileFile.of(codec, packed(each, vector)))
+                for each in tiles
             ]
             pseudo_gradients.append(TiledPseudoGradient(sent, share, number in guests))
         merged = MergedTiles(kernels, rule, tiles, pseudo_gradients)

@@ -360,7 +360,7 @@ def main() -> int:
     settings = settings_of(memory_bytes=1 << 22, budget_tokens=10**15)
     with (
         tempfile.TemporaryDirectory() as root,
-        serving(Path(root), settings, new=True, letters=arguments.letters) as service,
+        serving(Path(root), settings, new=True, uses_mailbox=arguments.letters) as service,
     ):
         place = f"{root}/{RUN}" if arguments.letters else ""
         invite = invite_to(RUN, (service.address,), "", SECRET, place)

@@ -14,7 +14,7 @@ from atoll.common.store.log.reader import blobs_of, read_run
 from atoll.common.store.log.snapshots import Snapshot, write_snapshot
 from atoll.common.store.log.writer import Writer, begin_run, take_over
 from atoll.syncer.service import SyncerOptions, SyncerService
-from atoll.syncer.standby import OVER, TRY, WAIT, OwnerWatch
+from atoll.syncer.standby import EXIT, TAKE_OVER, WAIT, OwnerWatch
 from syncer.client import RUN, SECRET, Http, serving, settings_of, until
 
 
@@ -39,13 +39,16 @@ def test_standby_waits_until_the_owner_is_silent(tmp_path: Path) -> None:
     watch, clock = watched(tmp_path)
     for _ in range(5):
         owner.append([])
-        turn = watch.poll()
-        assert (turn.action, turn.entry) == (WAIT, owner.number) and "active syncer" in turn.why
+        decision = watch.poll()
+        assert (decision.action, decision.entry) == (
+            WAIT,
+            owner.number,
+        ) and "active syncer" in decision.why
         clock.now_s += 4.9
     assert watch.poll().action == WAIT
     clock.now_s += 5.0
-    turn = watch.poll()
-    assert turn.action == TRY and "has been silent for 10 s" in turn.why
+    decision = watch.poll()
+    assert decision.action == TAKE_OVER and "has been silent for 10 s" in decision.why
 
 
 def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> None:
@@ -60,8 +63,8 @@ def test_standby_that_fell_behind_takes_over_at_the_real_end(tmp_path: Path) -> 
     clock.now_s += 3600.0
     assert watch.poll().action == WAIT, "the owner may be alive"
     clock.now_s += 5.0
-    turn = watch.poll()
-    assert (turn.action, turn.entry) == (TRY, owner.number)
+    decision = watch.poll()
+    assert (decision.action, decision.entry) == (TAKE_OVER, owner.number)
 
 
 def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:
@@ -75,16 +78,16 @@ def test_new_owner_gets_the_full_time_again(tmp_path: Path) -> None:
     with pytest.raises(Fenced, match="epoch 2"):
         old.append([])
     clock.now_s += 5.0
-    assert watch.poll().action == TRY
+    assert watch.poll().action == TAKE_OVER
 
 
-@pytest.mark.parametrize(("has_ended", "do"), [(False, TRY), (True, OVER)])
+@pytest.mark.parametrize(("has_ended", "do"), [(False, TAKE_OVER), (True, EXIT)])
 def test_stopped_owner_tells_whether_the_run_is_over(
     tmp_path: Path, has_ended: bool, do: str
 ) -> None:
     owned(tmp_path).append([Stopped(has_ended)])
-    turn = watched(tmp_path)[0].poll()
-    assert turn.action == do and "has stopped" in turn.why
+    decision = watched(tmp_path)[0].poll()
+    assert decision.action == do and "has stopped" in decision.why
 
 
 def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
@@ -96,7 +99,7 @@ def test_standby_does_not_interrupt_a_long_rollback(tmp_path: Path) -> None:
     clock.now_s += 60.0
     assert watch.poll().action == WAIT
     clock.now_s += 600.0
-    assert watch.poll().action == TRY, "the rollback must have been killed"
+    assert watch.poll().action == TAKE_OVER, "the rollback must have been killed"
 
 
 def test_standby_waits_for_a_missing_run(tmp_path: Path) -> None:
@@ -125,11 +128,11 @@ def test_unreadable_disk_does_not_count_as_silence(tmp_path: Path) -> None:
     assert watch.poll().action == WAIT
     clock.now_s += 60.0
     with out_of_sight(tmp_path / RUN):
-        turn = watch.poll()
-    assert turn.action == WAIT and "can't read the run's log" in turn.why
+        decision = watch.poll()
+    assert decision.action == WAIT and "can't read the run's log" in decision.why
     assert watch.poll().action == WAIT, "nobody could see whether it wrote"
     clock.now_s += 5.0
-    assert watch.poll().action == TRY
+    assert watch.poll().action == TAKE_OVER
 
 
 def test_standby_does_not_take_over_a_run_that_continued(tmp_path: Path) -> None:

@@ -86,9 +86,9 @@ def test_strangers_leave_enough_descriptors_for_the_run(
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40, 40))
     new = accept.Connections()
-    held = [host for _ in range(20) for host in "abcd" if new.has_room(Mock(), host)]
+    held = [host for _ in range(20) for host in "abcd" if new.try_add(Mock(), host)]
     assert len(held) == 20 and held.count("d") == 5
-    assert new.has_room(Mock(), "a site's")
+    assert new.try_add(Mock(), "a site's")
 
 
 @pytest.fixture
@@ -100,12 +100,12 @@ def connections(monkeypatch: pytest.MonkeyPatch) -> accept.Connections:
 
 def flood(connections: accept.Connections, hosts: list[str]) -> int:
     """Open 300 connections from one address after the other. Returns how many were accepted."""
-    return sum(connections.has_room(Mock(), host) for host in hosts for _ in range(300))
+    return sum(connections.try_add(Mock(), host) for host in hosts for _ in range(300))
 
 
 def show_pass(connections: accept.Connections, host: str) -> None:
     protocol = Mock()
-    assert connections.has_room(protocol, host)
+    assert connections.try_add(protocol, host)
     connections.admit(protocol)
 
 
@@ -126,7 +126,7 @@ def test_addresses_with_a_pass_share_a_limit_too(connections: accept.Connections
 @pytest.mark.slow
 def test_new_site_gets_in_during_a_flood_and_then_has_room(connections: accept.Connections) -> None:
     flood(connections, [f"stranger {number}" for number in range(500)])
-    assert connections.has_room(Mock(), "site"), "it first checks that the port is open"
+    assert connections.try_add(Mock(), "site"), "it first checks that the port is open"
     show_pass(connections, "site")
     assert flood(connections, ["site"]) > accept.FEW_NEW
     assert flood(connections, ["another stranger"]) == accept.MIN_NEW_PER_STRANGER

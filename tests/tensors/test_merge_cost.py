@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from atoll.tensors import Layout, TensorSpec, kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measured
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile
 from atoll.tensors.tile_files import TileFile
 
 
@@ -17,7 +17,7 @@ def test_work_of_rda_grows_only_linearly_with_the_number_of_tensors() -> None:
         specs = [TensorSpec(f"t{n}", (2, 2), "matrix") for n in range(num_tensors)]
         (tile,) = Layout.from_specs(specs, 1).tiles[0]
         work = TiledPseudoGradient(
-            [measured(kernels, tile, TileFile.of("int4", torch.ones(tile.size)))], 1.0
+            [measure_tile(kernels, tile, TileFile.of("int4", torch.ones(tile.size)))], 1.0
         )
         lines = []
 

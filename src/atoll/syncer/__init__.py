@@ -33,7 +33,7 @@ class SyncerError(ValueError):
     retryable = False
 
 
-def starting(sentence: str) -> Refusal:
+def unavailable_error(sentence: str) -> Refusal:
     """Return the temporary refusal for a syncer that isn't ready: the client retries in a
     second.
     """

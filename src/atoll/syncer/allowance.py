@@ -81,7 +81,7 @@ class Allowance:
         self.max_connections = MAX_CONNECTIONS * num_learners
         self._connections: list[Caller] = []
 
-    async def admit(self, connection: Caller | None, price_s: float) -> None:
+    async def wait_for_budget(self, connection: Caller | None, price_s: float) -> None:
         """Wait until it is this request's turn. Raises Refusal if that would take too long."""
         if self.requests.wait_s > LONGEST_WAIT_S:
             raise Refusal(429, "rate", "too many requests with this invite: try again", 5)

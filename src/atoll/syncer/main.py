@@ -44,7 +44,7 @@ from atoll.syncer.api.accept import listen
 from atoll.syncer.merger import MergerLost
 from atoll.syncer.service import SyncerOptions, SyncerService
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.standby import OVER, POLL_S, TRY, WAIT, OwnerWatch, Turn
+from atoll.syncer.standby import EXIT, POLL_S, TAKE_OVER, WAIT, OwnerWatch, StandbyDecision
 from atoll.threads import exit_on_crash, new_thread
 
 STOPPED, FAILED, MISTAKE, FENCED = 0, 1, 2, 3
@@ -204,37 +204,37 @@ class SyncerProcess:
         """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
         that syncer stops.
         """
-        watch = OwnerWatch(blobs_of(self.options.root, self.settings.run.run))
-        while (turn := watch.poll()).action != TRY:
-            if turn.action == OVER or self._stopping.wait(POLL_S):
+        watch = OwnerWatch(blobs_of(self.options.root, self.settings.name))
+        while (decision := watch.poll()).action != TAKE_OVER:
+            if decision.action == EXIT or self._stopping.wait(POLL_S):
                 return STOPPED
-        return self.serve(replace(self.options, after_entry=turn.entry))
+        return self.serve(replace(self.options, after_entry=decision.entry))
 
     def stand_by(self) -> int:
         """Wait as a standby, and take over when the active syncer is gone. Returns the exit
         code.
         """
         self._check_address()
-        blobs = blobs_of(self.options.root, self.settings.run.run)
+        blobs = blobs_of(self.options.root, self.settings.name)
         with suppress(BucketFailed, DiskFailed):  # a takeover checks it again
             check_run(blobs, run_id(self.options.secret))
         watch = OwnerWatch(blobs, self.takeover_after_s)
         while not self._stopping.is_set():
-            turn = watch.poll()
-            self._announce_standby(turn)
-            if turn.action == OVER:
+            decision = watch.poll()
+            self._announce_standby(decision)
+            if decision.action == EXIT:
                 return STOPPED
-            if turn.action == TRY:
-                code = self._take_over(turn)
+            if decision.action == TAKE_OVER:
+                code = self._take_over(decision)
                 if code != FENCED:
                     return code
             self._stopping.wait(POLL_S)
         return STOPPED
 
-    def _take_over(self, turn: Turn) -> int:
+    def _take_over(self, decision: StandbyDecision) -> int:
         """Take over and serve. Returns FENCED if that fails, or another syncer takes over later."""
         try:
-            code = self.serve(replace(self.options, after_entry=turn.entry))
+            code = self.serve(replace(self.options, after_entry=decision.entry))
         except (Fenced, DiskFull, DiskFailed, BucketFailed) as error:
             log.warning("%s", error)
             code = FENCED
@@ -255,33 +255,35 @@ class SyncerProcess:
             )
             raise SyncerError(f"{error}. {text}") from error
 
-    def _announce_standby(self, turn: Turn) -> None:
+    def _announce_standby(self, decision: StandbyDecision) -> None:
         """Print what this standby is doing, if that has changed."""
-        if turn.why == self._last_announced:
+        if decision.why == self._last_announced:
             return
-        self._last_announced = turn.why
+        self._last_announced = decision.why
         if self.speaks_json:
-            event = {WAIT: "standby", TRY: "takeover", OVER: "ended"}[turn.action]
-            line = {"event": event, "run": self.settings.run.run, "why": turn.why}
-            print(json.dumps({**line, "after_entry": turn.entry, "pid": os.getpid()}), flush=True)
+            event = {WAIT: "standby", TAKE_OVER: "takeover", EXIT: "ended"}[decision.action]
+            line = {"event": event, "run": self.settings.name, "why": decision.why}
+            print(
+                json.dumps({**line, "after_entry": decision.entry, "pid": os.getpid()}), flush=True
+            )
             return
-        what = {WAIT: "on standby", TRY: "taking over", OVER: "stopping"}[turn.action]
-        print(f"{what}: {turn.why}", file=sys.stderr)
+        what = {WAIT: "on standby", TAKE_OVER: "taking over", EXIT: "stopping"}[decision.action]
+        print(f"{what}: {decision.why}", file=sys.stderr)
 
     def _announce_ready(self, service: SyncerService) -> None:
         """Print where the service is listening."""
         address = service.address
         if not self.speaks_json:
             where = f"is being served at {address}"
-            if self.options.letters:
+            if self.options.uses_mailbox:
                 where = (
                     f"is in {self.options.root}; its page is at http://{address}/ on this machine"
                 )
-            print(f"run {service.settings.run.run!r} {where}", file=sys.stderr)
+            print(f"run {service.settings.name!r} {where}", file=sys.stderr)
             return
         ready = {
             "event": "ready",
-            "run": service.settings.run.run,
+            "run": service.settings.name,
             "address": str(address),
             "host": address.host,
             "port": address.port,

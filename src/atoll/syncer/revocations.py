@@ -74,8 +74,8 @@ def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     take a few seconds.
     """
     watch, until_s = OwnerWatch(blobs), time.monotonic() + 2 * SILENCE_S
-    while (turn := watch.poll()).action == WAIT:
-        if not turn.entry or time.monotonic() > until_s:
+    while (decision := watch.poll()).action == WAIT:
+        if not decision.entry or time.monotonic() > until_s:
             return False
         time.sleep(POLL_S)
     run = read_run(blobs)

@@ -92,7 +92,7 @@ class SyncerOptions:
     tapes: Path | None = None
     """A folder in which to record all decisions."""
     disk: Disk | None = None
-    letters: bool = False
+    uses_mailbox: bool = False
     """Whether learners can reach only the store, not this machine. They then send their messages as
     files, called *letters* (`api/mailbox.py`).
     """
@@ -143,7 +143,7 @@ class SyncerService:
         # If the port is taken, fail before displacing the syncer that has it.
         listen(service.host, service.port).close()
         if service.ray:
-            _connect_to_ray(service.ray, options.letters)
+            _connect_to_ray(service.ray, options.uses_mailbox)
         self._open_run()
         self._is_running = True
         try:
@@ -216,7 +216,7 @@ class SyncerService:
             revocations=revocations_in(recovered),
             control=control,
             tapes=options.tapes,
-            in_bucket=options.letters,
+            in_bucket=options.uses_mailbox,
         )
         # Start this first. Reading a large run is slow, and a standby would take over meanwhile.
         context.log.start()
@@ -253,7 +253,7 @@ class SyncerService:
         """Start the mergers. Merger processes get ready in the background, while learners
         connect.
         """
-        options, store = self.options, f"{self.options.root}/{self.settings.run.run}"
+        options, store = self.options, f"{self.options.root}/{self.settings.name}"
         self._mergers = MergerPool(
             layout,
             PoolOptions(
@@ -285,7 +285,7 @@ class SyncerService:
         """Create the run, or take it over. The previous syncer notices on its next write to the
         log.
         """
-        options, run = self.options, self.settings.run.run
+        options, run = self.options, self.settings.name
         blobs = blobs_of(options.root, run, options.disk)
         check_run(blobs, run_id(options.secret))
         if _is_placed_elsewhere(blobs, options.placement):
@@ -334,7 +334,7 @@ class SyncerService:
         # is only logged.
         self._enforcing = start_task(self._enforce_limits(), on_crash=self._fail)
         self._recording = start_task(self._record_status(), on_crash=log_crash)
-        if self.options.letters:
+        if self.options.uses_mailbox:
             self._mailbox = SyncerMailbox(
                 self._reception, self.options.secret, commands, self._fail
             )

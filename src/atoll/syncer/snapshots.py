@@ -137,7 +137,7 @@ class Snapshots:
         log.warning("%s", text)
         self.disk_warnings.append(text)
 
-    def has_merged(self) -> None:
+    def count_merge(self) -> None:
         """Count a merge."""
         self._num_merges += 1
 

@@ -1,7 +1,7 @@
 """Decides when a standby syncer takes over a run: when nothing new appears in the run's log.
 
 The active syncer (the run's *owner*) writes a log entry at least every second, so the log is also
-its heartbeat. `main.py` polls an `OwnerWatch`, and acts on the `Turn` that it returns.
+its heartbeat. `main.py` polls an `OwnerWatch`, and acts on the `StandbyDecision` that it returns.
 
 Two standbys may decide this at the same time. Whichever writes the next log entry gets the run. If
 the first syncer was alive after all, it notices the takeover and stops, and nothing is lost.
@@ -27,16 +27,16 @@ entry between two tiles.
 """
 POLL_S = 0.5
 
-WAIT, TRY, OVER = "wait", "try", "over"
+WAIT, TAKE_OVER, EXIT = "wait", "try", "over"
 """What a standby can do: keep waiting, try to take over, or exit because the run is over."""
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class StandbyDecision:
     """What a standby should do now, and why."""
 
     action: str
-    """`WAIT`, `TRY` or `OVER`."""
+    """`WAIT`, `TAKE_OVER` or `EXIT`."""
     entry: int
     """The number of the last log entry; 0 if there is none, or the log can't be read."""
     why: str
@@ -53,17 +53,17 @@ class OwnerWatch:
     _last_entry: Entry | None = None
     _silent_since_s: float = 0.0
 
-    def poll(self) -> Turn:
+    def poll(self) -> StandbyDecision:
         """Read any new entries, and decide what to do. May block if the store is slow."""
         now_s = self.clock()
         try:
             self._read_new_entries(now_s)
         except RunNotFound:
-            return Turn(WAIT, 0, "the run hasn't started yet")
+            return StandbyDecision(WAIT, 0, "the run hasn't started yet")
         except StoreError as error:
             # The syncer may be writing even though we can't read.
             self._silent_since_s = self.clock()
-            return Turn(WAIT, 0, f"can't read the run's log: {error}")
+            return StandbyDecision(WAIT, 0, f"can't read the run's log: {error}")
         return self._decide(now_s - self._silent_since_s)
 
     def _read_new_entries(self, now_s: float) -> None:
@@ -82,7 +82,7 @@ class OwnerWatch:
             self._cursor = None  # these entries are gone: start again at the newest snapshot
             self._read_new_entries(now_s)
 
-    def _decide(self, silent_s: float) -> Turn:
+    def _decide(self, silent_s: float) -> StandbyDecision:
         assert self._cursor is not None, "the log was read"
         entry, last = self._cursor.number, self._last_entry
         who = "its syncer" if last is None else str(last.owner)
@@ -90,13 +90,13 @@ class OwnerWatch:
         for fact in facts:
             match fact:
                 case Moved():
-                    return Turn(OVER, entry, f"the run was moved to {fact.place}")
+                    return StandbyDecision(EXIT, entry, f"the run was moved to {fact.place}")
                 case Stopped(has_ended=True):
-                    return Turn(OVER, entry, f"the run has ended, and {who} has stopped")
+                    return StandbyDecision(EXIT, entry, f"the run has ended, and {who} has stopped")
                 case Stopped():
-                    return Turn(TRY, entry, f"{who} has stopped")
+                    return StandbyDecision(TAKE_OVER, entry, f"{who} has stopped")
         if last and last.owner.is_rollback and silent_s < ROLLBACK_S:
-            return Turn(WAIT, entry, f"{who} is rolling the run back")
+            return StandbyDecision(WAIT, entry, f"{who} is rolling the run back")
         if silent_s >= self.silence_s:
-            return Turn(TRY, entry, f"{who} has been silent for {silent_s:.0f} s")
-        return Turn(WAIT, entry, f"{who} is the active syncer")
+            return StandbyDecision(TAKE_OVER, entry, f"{who} has been silent for {silent_s:.0f} s")
+        return StandbyDecision(WAIT, entry, f"{who} is the active syncer")

@@ -34,7 +34,7 @@ from atoll.common.store.log.entries import Fact, Stopped, Usage
 from atoll.common.store.log.identity import check_run
 from atoll.common.store.log.writer import Writer
 from atoll.core.events import NEVER
-from atoll.syncer import Refusal, starting
+from atoll.syncer import Refusal, unavailable_error
 from atoll.threads import new_thread, thread_pool
 
 BULK_THREADS = 4
@@ -107,7 +107,7 @@ class ControlThread:
             if not future.set_running_or_notify_cancel():
                 return
             if self._is_dead:
-                future.set_exception(starting("the syncer is stopping after an error"))
+                future.set_exception(unavailable_error("the syncer is stopping after an error"))
                 return
             try:
                 try:
@@ -124,7 +124,7 @@ class ControlThread:
         try:
             self.loop.call_soon_threadsafe(run)
         except RuntimeError:
-            future.set_exception(starting("the syncer has stopped"))
+            future.set_exception(unavailable_error("the syncer has stopped"))
         return future
 
     async def answer(self, function: Callable[..., T], *args: object) -> T:
@@ -368,7 +368,7 @@ class LogThread:
 
     def _fail(self, waiting: list[_QueuedWrite]) -> None:
         for write in waiting:
-            write.done.set_exception(starting("the syncer is stopping"))
+            write.done.set_exception(unavailable_error("the syncer is stopping"))
 
     # ------------------------------------------------------------ on the control thread
 

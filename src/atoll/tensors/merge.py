@@ -3,7 +3,7 @@
 A merger (`syncer/merger/`) calls it for a few *tiles* (chunks of a fragment, see `tiles.py`) at a
 time. It keeps no state and does no I/O. A merge has three stages:
 
-    a pseudo-gradient arrives     `measured`      its squared norm, tensor by tensor
+    a pseudo-gradient arrives     `measure_tile`  its squared norm, tensor by tensor
     the round has closed          `products`      inner products: how well the learners agree
     `trust.py` has weighted them  `MergedTiles`   the merge rule, then the outer step
 
@@ -72,7 +72,7 @@ class TiledPseudoGradient:
     is_guest: bool = False
 
 
-def measured(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
+def measure_tile(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
     """Compute the squared norm of each span in a tile's file. If a value is huge, infinite or NaN,
     at least one of the norms is infinite.
     """
@@ -168,7 +168,7 @@ class MergedTiles:
         else:
             terms = [(self._lifted_tiles[index], 1.0)] if self._lifted_tiles else self._terms(index)
             self._kernels.step_(momentum, terms, rates, out, range(tile.size))
-        found = measured(self._kernels, tile, out)
+        found = measure_tile(self._kernels, tile, out)
         if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
             raise MergeError("the merged work has huge, infinite or NaN values")
         return found

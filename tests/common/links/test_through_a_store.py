@@ -97,7 +97,7 @@ def train_until(learner: Learner, version: int) -> None:
 
 @pytest.mark.slow
 def test_learner_trains_through_the_store_alone(tmp_path: Path) -> None:
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 3)
             with follow_run(find_invite(f"{tmp_path}/{RUN}")) as follower:
@@ -118,7 +118,7 @@ def test_learner_trains_through_the_store_alone(tmp_path: Path) -> None:
 
 def test_follower_only_reads_the_store(tmp_path: Path) -> None:
     place = f"{tmp_path}/{RUN}"
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         with joined(tmp_path, "site-a") as learner:
             train_until(learner, 2)
             reader = atoll.follow(model_of(2), invite=place)
@@ -132,12 +132,12 @@ def test_follower_only_reads_the_store(tmp_path: Path) -> None:
 
 
 def test_next_syncer_continues_with_the_same_learners(tmp_path: Path) -> None:
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         learner = atoll.join(model_of(1), invite=f"{tmp_path}/{RUN}", name="site-a")
         train_until(learner, 2)
     for _ in range(20):
         assert learner.step(tokens=8), "nobody waits for a syncer"
-    with serving(tmp_path, settings_of(), letters=True):
+    with serving(tmp_path, settings_of(), uses_mailbox=True):
         train_until(learner, 4)
         assert learner.incarnation == 1, "it is still the same life"
         learner.close()
@@ -147,7 +147,7 @@ def test_revoked_learner_ends_and_cannot_join_again(tmp_path: Path) -> None:
     anybody = invite_to(RUN, (), "", SECRET, f"{tmp_path}/{RUN}")
     operator = anybody.with_pass(SECRET, "*", Role.OPERATOR)
     own = anybody.with_pass(SECRET, "site-a", Role.TRUSTED)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         with joined("", "site-a", own) as it:
             train_until(it, 1)
             ask_to_revoke(operator, "site-a")
@@ -192,7 +192,7 @@ def test_bad_files_are_removed_and_hurt_nobody_else(
     not_utf8 = msgspec.msgpack.encode({"frame": "XX"}).replace(b"XX", b"\xff\xfe")
     too_deep = b"\x81\xa1x" + 100_000 * b"\x91"
     many = msgspec.msgpack.encode(Letter(asked=(Asked(1, "GET", STATUS),) * 10_000))
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         for text in (not_utf8, too_deep, many, msgspec.msgpack.encode(Letter(heard=-1))):
             name = next(names)
             signature = guest.sign(name.encode() + b"\n" + text)
@@ -230,7 +230,7 @@ def test_folder_that_is_flooded_or_stuck_does_not_hold_up_the_others(
     for token in range(100):  # they come first in a listing
         post(blobs, issue(SECRET, "-guest"), Letter(), token=str(token))
     assert len(listing.by_folder(blobs, IN)["-guest"]) == 20
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         try:
             with joined(tmp_path, "site-a") as learner:
                 train_until(learner, 1)
@@ -240,7 +240,7 @@ def test_folder_that_is_flooded_or_stuck_does_not_hold_up_the_others(
 
 def test_commands_in_letters_get_the_checks_of_the_network(tmp_path: Path) -> None:
     blobs, guest = FolderBlobs(tmp_path / RUN), issue(SECRET, "guest")
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         for token, (pass_, asked, protocol, status) in enumerate(
             [
                 (guest, Asked(1, "GET", f"{ROOT}/settings"), PROTOCOL, 200),
@@ -265,7 +265,7 @@ def test_guest_cannot_touch_another_postbox(
 ) -> None:
     blobs, boss = FolderBlobs(tmp_path / RUN), issue(SECRET, "*", Role.OPERATOR)
     guest = issue(SECRET, "guest")
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         theirs = post(blobs, boss, Letter())
         reply_to(blobs, boss, theirs)
         for name in (theirs.letter(2), theirs._replace(token="1").letter(1)):
@@ -295,10 +295,10 @@ def test_order_runs_once_however_often_its_letters_are_written(
         assert fetch_status(operator)
 
     monkeypatch.setattr(FolderBlobs, "create", overheard)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         ask_to_revoke(operator, "site-a")
         replay()
-    with serving(tmp_path, settings_of(), letters=True):
+    with serving(tmp_path, settings_of(), uses_mailbox=True):
         replay()
     assert len(copies) >= 2
     assert [each.name for each in read_run(blobs).facts if isinstance(each, Revoked)] == ["site-a"]
@@ -320,13 +320,13 @@ def test_order_that_a_takeover_interrupts_is_not_repeated_and_says_so(
 
     monkeypatch.setattr(conversation, "REPEAT_S", 0.5)
     with ThreadPoolExecutor(1) as pool:
-        with serving(tmp_path, settings_of(), new=True, letters=True):
+        with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
             monkeypatch.setattr(FolderBlobs, "create", mute)
             order = pool.submit(ask_to_revoke, operator, "site-a")
             until(revoked, "the revocation")
         monkeypatch.setattr(FolderBlobs, "create", create)
         with (
-            serving(tmp_path, settings_of(), letters=True),
+            serving(tmp_path, settings_of(), uses_mailbox=True),
             pytest.raises(UnreachableError, match="may not have been carried out"),
         ):
             order.result()
@@ -336,7 +336,7 @@ def test_order_that_a_takeover_interrupts_is_not_repeated_and_says_so(
 def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(allowance, "MAX_CONNECTIONS", 3)
     blobs, guest = FolderBlobs(tmp_path / RUN), issue(SECRET, "guest")
-    with serving(tmp_path, settings_of(), new=True, letters=True) as service:
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True) as service:
         for token in range(8):
             post(blobs, guest, Letter(), token=str(token))
         until(lambda: not blobs.names(IN), "that they are read")
@@ -345,7 +345,7 @@ def test_processes_of_a_guest_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handlers, "POLL_S", 1000.0)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         waits = [Asked(number, "GET", f"{HISTORY}?after=1e15") for number in range(MAX_OPEN)]
         post(FolderBlobs(tmp_path / RUN), issue(SECRET), Letter(asked=tuple(waits)))
         with joined(tmp_path, "site-a") as learner:
@@ -356,7 +356,7 @@ def test_large_tokenizer_travels_both_ways(tmp_path: Path) -> None:
     files = ModelFiles({"tokenizer.json": json.dumps({"vocab": 4 * mailbox.SMALL_BYTES * "a"})})
     endpoint = replace(endpoint_of(find_invite(f"{tmp_path}/{RUN}")), learner="site-a")
     with (
-        serving(tmp_path, settings_of(), new=True, letters=True),
+        serving(tmp_path, settings_of(), new=True, uses_mailbox=True),
         closing(FirstContact(endpoint, time.monotonic() + 60.0)) as contact,
     ):
         contact.send_model_files(files)
@@ -376,7 +376,7 @@ def test_reply_that_cannot_be_written_is_written_later(
 
     monkeypatch.setattr(FolderBlobs, "create", flaky)
     with (
-        serving(tmp_path, settings_of(), new=True, letters=True),
+        serving(tmp_path, settings_of(), new=True, uses_mailbox=True),
         joined(tmp_path, "site-a") as learner,
     ):
         train_until(learner, 1)
@@ -387,7 +387,7 @@ def test_reply_that_cannot_be_written_is_written_later(
 
 def test_learner_whose_reply_was_deleted_gets_another_when_it_reconnects(tmp_path: Path) -> None:
     blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         for number in (1, 2):
             place = post(blobs, pass_, Letter(), number)
             reply_to(blobs, pass_, place)
@@ -407,7 +407,7 @@ def test_learner_that_reconnects_while_a_reply_is_being_written_gets_another(
         return is_new
 
     monkeypatch.setattr(FolderBlobs, "create", slow_to_return)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         try:
             place = post(blobs, pass_, Letter(), 1)
             reply_to(blobs, pass_, place)
@@ -425,7 +425,7 @@ def test_silent_process_is_forgotten_and_its_replies_are_deleted(
     for name in ("ALIVE_S", "SWEEP_S"):
         monkeypatch.setattr(mailbox, name, 0.5)
     blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
-    with serving(tmp_path, settings_of(), new=True, letters=True):
+    with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         reply_to(blobs, pass_, post(blobs, pass_, Letter()))
         monkeypatch.setattr(mailbox, "SILENT_S", 0.5)  # only now, or we might miss the reply
         until(lambda: not blobs.names(TO), "the sweep")

@@ -59,7 +59,7 @@ def main(root: Path) -> None:
     counting.interrupt_merge(3, remove_node)
     with ThreadPoolExecutor() as threads:
         training = threads.submit(train)
-        options = SyncerOptions(root, SECRET, new=True, letters=True)
+        options = SyncerOptions(root, SECRET, new=True, uses_mailbox=True)
         assert SyncerProcess(settings, options).run() == STOPPED
         training.result()
     chains = stored_model(read_run(blobs)).chains.values()

@@ -25,7 +25,7 @@ ALONE = ["unshare", "-r", "--net", "--pid", "--fork", "--kill-child", "--mount-p
 
 
 def refusal(root: Path, address: str, is_shared: bool = True) -> str:
-    options = SyncerOptions(root, SECRET, new=True, letters=is_shared)
+    options = SyncerOptions(root, SECRET, new=True, uses_mailbox=is_shared)
     with pytest.raises(SyncerError) as refused:
         SyncerService(settings_of(ray=address), options).start()
     assert not any(root.iterdir())

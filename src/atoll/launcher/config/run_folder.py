@@ -400,7 +400,7 @@ class RunFolder:
             new,
             tls=server_context(self.certificate, self.certificate_key) if has_tls else None,
             tapes=self.tapes,
-            letters=self.is_shared,  # exchange messages as files in the store
+            uses_mailbox=self.is_shared,  # exchange messages as files in the store
             scratch=self.root.absolute(),
             earlier=earlier,
         )

@@ -232,7 +232,7 @@ class Connections:
 
     def _serve_or_close(self, connection: socket.socket, host: str) -> None:
         protocol = self._server()
-        if not self.has_room(protocol, host):
+        if not self.try_add(protocol, host):
             if self._throttle.allows("refused"):
                 log.warning(
                     "refusing a connection from %s: %d recent ones, from all addresses, showed no "
@@ -297,7 +297,7 @@ class Connections:
             await asyncio.sleep(pause_s)  # the socket stays readable, so it can't wake us
         raise ConnectionError("it was closed at once")
 
-    def has_room(self, protocol: web.RequestHandler, host: str) -> bool:
+    def try_add(self, protocol: web.RequestHandler, host: str) -> bool:
         """Whether this address may open another connection. If so, the connection is counted as
         new.
         """

@@ -84,7 +84,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
         pass_ = pass_in(request.headers.get("Authorization", ""), secret)
         match = request.match_info
         request[PASS] = pass_
-        await checks.admit(pass_, learner_of(request), request.transport, price_of(match))
+        await checks.check_pass(pass_, learner_of(request), request.transport, price_of(match))
         connections.admit(request.protocol)
         allowance = checks.allowance(pass_)
         if allowance is None:
@@ -93,7 +93,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
             request[ALLOWANCE] = allowance
             handler_of(request).set_quota((request.content_length or 0) + HEAD_BYTES)
         protocol = request.headers.get(PROTOCOL_HEADER)
-        checks.permit(pass_, request.method, request.path, match, protocol)
+        checks.check_request(pass_, request.method, request.path, match, protocol)
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:

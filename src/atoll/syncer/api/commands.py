@@ -87,17 +87,17 @@ class PassChecks:
             return None
         return self._context.allowances.setdefault(pass_.claim, Allowance(pass_))
 
-    async def admit(
+    async def check_pass(
         self, pass_: Pass, learner: str, connection: Caller | None, price_s: float
     ) -> None:
         """Check that a pass is still valid for this learner, and let a guest wait for its turn."""
         self._context.revocations.check(pass_, learner)
         allowance = self.allowance(pass_)
         if allowance is not None:
-            await allowance.admit(connection, price_s)
+            await allowance.wait_for_budget(connection, price_s)
             self._context.revocations.check(pass_, learner)  # it may have been revoked meanwhile
 
-    def permit(
+    def check_request(
         self, pass_: Pass, method: str, path: str, match: Mapping[str, str], protocol: str | None
     ) -> None:
         """Check the protocol version, the run's name, and that the pass's role allows this
@@ -109,7 +109,7 @@ class PassChecks:
             check_protocol(protocol)
         except WireError as error:
             raise Refusal(426, error.code, error.sentence) from error
-        run = self._context.settings.run.run
+        run = self._context.settings.name
         asked = match.get("run", run)
         if asked != run:
             raise Refusal(404, "run", f"this is run {run!r}, not {asked[:80]!r}")

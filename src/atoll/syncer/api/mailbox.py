@@ -358,7 +358,7 @@ class _Sender:
             if letter.frame:
                 await self._hear(letter)
             elif is_first and not letter.asked:
-                await self._checks.admit(self.pass_, self._postbox.learner, self, COSTLY_S)
+                await self._checks.check_pass(self.pass_, self._postbox.learner, self, COSTLY_S)
         except Refusal as error:
             result = self._checks.refused(error)
             self._refused = Answered(0, result.status, result.body)
@@ -385,8 +385,10 @@ class _Sender:
         """Pass a control message to the driver, with the checks of a control connection."""
         reception, allowance = self._mailbox.reception, self._checks.allowance(self.pass_)
         if self._link is None or self._link.why:
-            await self._checks.admit(self.pass_, self._postbox.learner, self, COSTLY_S)
-            self._checks.permit(self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol))
+            await self._checks.check_pass(self.pass_, self._postbox.learner, self, COSTLY_S)
+            self._checks.check_request(
+                self.pass_, "GET", f"{ROOT}/{CONTROL}", {}, str(letter.protocol)
+            )
             reception.driver.open_run()  # or raise Refusal
             if self.is_closing():
                 return
@@ -416,8 +418,8 @@ class _Sender:
         """Apply the same checks as to an HTTP request, and run the command."""
         path, _, query = asked.path.partition("?")
         command, match = self._mailbox.command_for(asked.method, path)
-        await self._checks.admit(self.pass_, self._postbox.learner, self, price_of(match))
-        self._checks.permit(self.pass_, asked.method, path, match, str(protocol))
+        await self._checks.check_pass(self.pass_, self._postbox.learner, self, price_of(match))
+        self._checks.check_request(self.pass_, asked.method, path, match, str(protocol))
         if command is None:
             raise Refusal(404, "unknown_path", f"there is no {asked.method} {path[:99]!r}")
         if is_order(path) and asked.ticket != self._ticket:

@@ -50,7 +50,7 @@ from atoll.core.ids import PseudoGradient, PseudoGradientId
 from atoll.core.method.roster import Member
 from atoll.core.reasons import LIFE_OVER, Reason
 from atoll.core.troubles import MISCOUNTED
-from atoll.syncer import Refusal, starting
+from atoll.syncer import Refusal, unavailable_error
 from atoll.syncer.allowance import CHEAP_S, COSTLY_S
 from atoll.syncer.api.accept import Connections
 from atoll.syncer.api.commands import Call, Command, PassChecks, Result, pass_in
@@ -222,7 +222,7 @@ class TransferDesk:
                 uploads.drop(reserved.key)
             raise Refusal(507, "disk", str(error), retry_s=5) from error
         except MergerLost as error:
-            raise starting(f"the syncer is starting again: {error}") from error
+            raise unavailable_error(f"the syncer is starting again: {error}") from error
         finally:
             reserved.checking, reserved.touched_s = None, time.monotonic()
 
@@ -388,7 +388,7 @@ class TransferDesk:
     def _chain(self, fragment: int) -> Chain:
         chain = self._driver.open_run().parameters.chains.get(fragment)
         if chain is None:
-            raise starting(f"version 0 of fragment {fragment} isn't saved yet")
+            raise unavailable_error(f"version 0 of fragment {fragment} isn't saved yet")
         return chain
 
     # ------------------------------------------------------------ for the mergers, from any thread
@@ -419,7 +419,7 @@ class TransferDesk:
                 guest, max_connections = pass_.name, allowance.max_connections
             is_computed = any(f".{kind}" in request.path for kind in _COMPUTED)
             is_costly = is_computed or self._connections.is_new(request.connection)
-            await self._checks.admit(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
+            await self._checks.check_pass(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
             # Do this only after the checks, or a guest whose requests are refused could make any
             # number of TLS handshakes.
             self._connections.admit_handed(request.connection)
@@ -436,9 +436,9 @@ class TransferDesk:
         """Parse a tile request's path, and return what the merger should do."""
         path = re.sub(r"\A/[^/]+", "", request.path)  # without the lane
         protocol = request.headers.get(PROTOCOL_HEADER.lower())
-        self._checks.permit(pass_, request.method, path, {}, protocol)
+        self._checks.check_request(pass_, request.method, path, {}, protocol)
         tiles = _TILES.match(path)
-        if tiles and tiles["run"] == self._context.settings.run.run:
+        if tiles and tiles["run"] == self._context.settings.name:
             upload, file = _UPLOAD.match(tiles["rest"]), _FILE.match(tiles["rest"])
             if request.method == "PUT" and upload:
                 id_text, fragment, tile = upload.groups()

@@ -52,7 +52,7 @@ from atoll.tensors.merge import (
     MergedTiles,
     MergeError,
     TiledPseudoGradient,
-    measured,
+    measure_tile,
     merged_buffers,
     momentum_after,
     peak,
@@ -185,7 +185,7 @@ class Merger:
                 elif upload.number not in self._dropped:
                     held.writer.full(tile, file)
             return
-        found = measured(FASTEST, tile, file)
+        found = measure_tile(FASTEST, tile, file)
         digest = "" if is_protected else tile_digest(file.body)
         with self._lock:
             if number in held.tiles:
