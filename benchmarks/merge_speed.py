@@ -22,7 +22,7 @@ from _common import instructions, processor, write_results
 from atoll.common.store.log.chain import tile_digest
 from atoll.tensors import Layout, TensorSpec, fused, kernels
 from atoll.tensors.kernels import Kernels
-from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, products
+from atoll.tensors.merge import MergedTiles, TiledPseudoGradient, measure_tile, products
 from atoll.tensors.settings import Codec, OuterSettings, Rule
 from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import Tile
@@ -38,7 +38,7 @@ def parts(use: Kernels, codec: Codec, tiles: tuple[Tile, ...]) -> dict[str, Call
 
     def arrive() -> list[TiledPseudoGradient]:
         return [
-            TiledPseudoGradient(list(map(partial(measured, use), tiles, each)), 1 / M)
+            TiledPseudoGradient(list(map(partial(measure_tile, use), tiles, each)), 1 / M)
             for each in files
         ]
 

@@ -18,7 +18,7 @@ from atoll.common.store.log.identity import RUN_ID
 from atoll.common.store.log.reader import read_run
 from atoll.common.store.log.writer import begin_run
 from atoll.launcher.config.run_folder import RunFolder, free_port, watcher_at
-from atoll.syncer import threads
+from atoll.syncer import log_thread
 from atoll.syncer.service import SyncerOptions, SyncerService
 from cli.served import atoll, command, served
 from syncer.client import RUN, SECRET, settings_of, until
@@ -57,7 +57,7 @@ def test_old_copy_of_a_folder_cannot_touch_the_new_run(tmp_path: Path) -> None:
 def test_syncer_that_was_frozen_does_not_write_into_the_new_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(threads, "FROZEN_S", 0.0)
+    monkeypatch.setattr(log_thread, "FROZEN_S", 0.0)
     service = SyncerService(settings_of(), SyncerOptions(tmp_path, SECRET, new=True))
     service.start()
     try:

@@ -41,7 +41,7 @@ from atoll.core.messages import FragmentNews
 from atoll.core.reasons import ENDED
 from atoll.core.states import TRAINING
 from atoll.learner.run_terms import FirstContact
-from atoll.syncer import threads
+from atoll.syncer import log_thread
 from atoll.syncer.model_files import SavedFiles, load_model_files
 from atoll.syncer.open_run import OpenRun
 from atoll.syncer.service import SyncerOptions, SyncerService
@@ -450,7 +450,7 @@ def test_request_that_is_repeated_while_the_log_hangs_is_applied_once(
             client.bring_layout()
             client.hello()
             client.await_initialise()
-        monkeypatch.setattr(threads, "PATIENCE_S", 0.1)
+        monkeypatch.setattr(log_thread, "PATIENCE_S", 0.1)
         works.clear()
         assert [ask().status, ask().status] == [507, 507]
         works.set()

@@ -34,7 +34,8 @@ class SyncerError(ValueError):
 
 
 def unavailable_error(sentence: str) -> Refusal:
-    """Return the temporary refusal for a syncer that isn't ready: the client retries in a
-    second.
+    """Build the error for a syncer that can't serve a request now, because it is starting or
+    stopping. The code is "starting" in both cases: the client retries in a second, and may then
+    reach this syncer's successor.
     """
-    return Refusal(503, "starting", sentence, 1)
+    return Refusal(503, "starting", sentence, retry_s=1)

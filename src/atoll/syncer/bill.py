@@ -29,15 +29,19 @@ class Bill:
     def __init__(
         self, driver: SyncerDriver, usage: Usage | None, last: Account, earlier: Account
     ) -> None:
-        self._driver, self._context, self._earlier = driver, driver.context, earlier
+        self._driver = driver
+        self._context = driver.context
+        self._earlier = earlier
         self._service = driver.context.settings.service
-        self.has_earlier_run = bool(earlier.at)
+        self.has_earlier_run = bool(earlier.at)  # `at` is a Unix time, and 0 in an empty account
         self.per_hour = self._service.price_per_hour
+        """The hourly price of everything that is being charged for right now."""
         self._base_cost = 0.0
         """The cost so far, except for the traffic since this process started."""
-        self._at_s = time.monotonic()
-        self._last = last = max(last, earlier, key=lambda account: account.at)
-        self._site_costs = {name: site.cost for name, site in last.sites.items()}
+        self._charged_until_s = time.monotonic()
+        self._last = max(last, earlier, key=lambda account: account.at)
+        """The newest saved account, from which each site's cost continues."""
+        self._site_costs = {name: site.cost for name, site in self._last.sites.items()}
         self._site_prices = dict(self._service.machine_prices)
         """The hourly price of each site that is being charged for right now."""
         if usage is None and self.has_earlier_run:
@@ -72,20 +76,32 @@ class Bill:
         """Add the cost of the time since the last call, and update the hourly price for the sites
         that are now present. The next log entries record the result.
         """
-        now_s, driver, service = time.monotonic(), self._driver, self._service
-        self._base_cost += self.per_hour * (now_s - self._at_s) / HOUR_S
+        self._add_elapsed_time()
+        self._update_prices()
+        training_since = self._driver.times.get(TRAINING)
+        self._context.log.usage = Usage(time.time(), self.cost, self.per_hour, training_since)
+
+    def _add_elapsed_time(self) -> None:
+        """Charge for the time since the last call, at the prices that applied then."""
+        now_s = time.monotonic()
+        elapsed_s = now_s - self._charged_until_s
+        self._base_cost += self.per_hour * elapsed_s / HOUR_S
         for name, price in self._site_prices.items():
-            cost = price * (now_s - self._at_s) / HOUR_S
+            cost = price * elapsed_s / HOUR_S
             self._site_costs[name] = self._site_costs.get(name, 0.0) + cost
-        self._at_s = now_s
+        self._charged_until_s = now_s
+
+    def _update_prices(self) -> None:
+        """Set the hourly prices. The machines in `machine_prices` cost money until the run ends,
+        and the sites in `site_prices` only while they are in the run.
+        """
+        driver, service = self._driver, self._service
         members = [] if driver.run is None else driver.run.state.roster.everybody()
         names = [member.name for member in members if member.name in service.site_prices]
         present = {name: service.site_prices[name] for name in names}
         has_ended = driver.phase == ENDED
         self._site_prices = {} if has_ended else service.machine_prices | present
         self.per_hour = 0.0 if has_ended else service.price_per_hour + sum(present.values())
-        training_since = driver.times.get(TRAINING)
-        self._context.log.usage = Usage(time.time(), self.cost, self.per_hour, training_since)
 
     def account(self) -> Account:
         """The run's total cost, and the work, speed and cost of each trusted site."""
@@ -95,14 +111,18 @@ class Bill:
         current = {} if driver.run is None else driver.run.state.workload.sites
         sites = {}
         for name in sorted({*self._earlier.sites, *current}):
-            before, now = self._earlier.sites.get(name, SiteAccount()), current.get(name)
-            work_per_s = now.timed_work / now.timed_s if now and now.timed_s else before.work_per_s
+            before = self._earlier.sites.get(name, SiteAccount())
+            now = current.get(name)  # None if the site only took part before the log was lost
+            work_per_s = before.work_per_s
+            if now and now.timed_s:  # its speed has been measured in this run
+                work_per_s = now.timed_work / now.timed_s
             sites[name] = SiteAccount(
                 work=before.work + (now.work if now else 0.0),
                 work_per_s=work_per_s,
                 cost=self._site_costs.get(name, 0.0),
                 price_per_hour=prices.get(name, 0.0),
             )
+        # `times` says when each phase began. The account is dated when the run stopped, or now.
         at = driver.times.get(SUSPENDED) or driver.times.get(ENDED) or driver.wall_clock_s()
         return Account(at, driver.times.get(TRAINING), self.cost, self.per_hour, sites)
 

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.syncer.allowance import Allowance
+from atoll.syncer.log_thread import LogThread
 from atoll.syncer.notes import Notes
 from atoll.syncer.revocations import Revocations
 from atoll.syncer.settings import SyncerSettings
-from atoll.syncer.threads import ControlThread, LogThread, Workers
+from atoll.syncer.threads import ControlThread, Workers
 
 
 @dataclass
@@ -26,6 +27,7 @@ class Counts:
     bytes_out: int = 0
     snapshots: int = 0
     refused: dict[str, int] = field(default_factory=dict)
+    """How many requests were refused, by error code."""
 
     def refuse(self, code: str) -> None:
         """Count a refusal. Without a lock, because a lost count does no harm."""
@@ -38,9 +40,11 @@ class Context:
 
     settings: SyncerSettings
     log: LogThread
+    """Writes the run's durable log of merges and decisions. It isn't a Python logger."""
     workers: Workers
     counts: Counts
     notes: Notes
+    """A rate-limited logger for decisions and refusals."""
     revocations: Revocations
     control: ControlThread
     tapes: Path | None

@@ -28,12 +28,18 @@ class Link(ABC):
         self.pass_ = pass_
         self.learner = ""
         self.process = ""
+        """The learner's name and its process's ID. Both are empty until the first message."""
         self.received = self.sent = 0
         """Bytes of tiles that the learner has uploaded and downloaded."""
         self.why = ""
         """Why the syncer closed this link; empty if it hasn't."""
         self.is_revoked = False
         """Whether the syncer closed this link because its invite was revoked."""
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the syncer has closed this link."""
+        return bool(self.why)
 
     @abstractmethod
     def send(self, frame: str) -> None:

@@ -2,7 +2,12 @@
 
 `SyncerProcess` wraps `SyncerService`. It starts a new service after a merger has died or the run
 was rolled back. It can also act as a *standby*, which waits and takes over the run when the active
-syncer goes silent. A syncer that has been replaced in this way is *fenced*.
+syncer goes silent.
+
+Only one syncer can write each entry of the run's log, so a syncer takes over by writing the next
+entry. The previous syncer is then *fenced*: its next write raises `Fenced`. To avoid fencing a
+healthy syncer, a restart or a standby names the last entry that it saw (`after_entry`). If the log
+has grown since, somebody else is serving the run, and the new service raises `Fenced` instead.
 
 In JSON mode, the syncer prints a line to standard output when it is ready. A standby also prints
 one whenever its situation changes. SIGTERM and SIGINT stop the syncer cleanly. With
@@ -65,14 +70,18 @@ class SyncerProcess:
     speaks_json: bool = False
     """Print JSON on standard output, instead of text on standard error."""
     takeover_after_s: float = 0.0
-    """For a standby: take over when the other syncer has been silent for this long."""
+    """For a standby: take over when the other syncer has been silent for this long. 0 means
+    that this process isn't a standby.
+    """
     watches_stdin: bool = False
     """Stop when standard input is closed."""
     linger_s: float = 5.0
     """How long to keep serving after the run has ended and all learners have left."""
     _stopping: threading.Event = field(default_factory=threading.Event)
     _service: SyncerService | None = None
+    """The running service, if any. The main thread sets it, and `stop` reads it from any thread."""
     _last_announced: str = ""
+    """The reason that this standby printed last."""
 
     def run(self) -> int:
         """Run a syncer until it is told to stop. Raises errors that the user has to fix."""
@@ -137,7 +146,8 @@ class SyncerProcess:
 
     def serve(self, options: SyncerOptions) -> int:
         """Run the service until it ends, and return the exit code. Raises if it can't start."""
-        service, num_lost = self._serve_once(options), 0
+        service = self._serve_once(options)
+        num_lost = 0
         while isinstance(service.error, MergerLost):
             if self._stopping.is_set():
                 return STOPPED
@@ -146,8 +156,9 @@ class SyncerProcess:
                 log.error("mergers keep dying before their first merge: see the errors above")
                 return FAILED
             log.warning("starting again with new mergers; nothing is lost")
-            last = service.driver.context.log.last_entry.entry  # unless a standby has taken over
-            service = self._serve_once(replace(self.options, after_entry=last))
+            # If a standby has taken over since our last entry, this raises `Fenced`.
+            our_last_entry = service.driver.context.log.last_entry.entry
+            service = self._serve_once(replace(self.options, after_entry=our_last_entry))
         if isinstance(service.error, Fenced):
             if not service.error.by_rollback:
                 return FENCED
@@ -157,7 +168,7 @@ class SyncerProcess:
             return STOPPED
         if is_temporary(service.error):
             return FAILED
-        site.report(Refused(str(service.error)))
+        site.report(Refused(str(service.error)))  # so that `atoll up` can show the reason
         return MISTAKE
 
     def _serve_once(self, options: SyncerOptions) -> SyncerService:
@@ -177,28 +188,41 @@ class SyncerProcess:
         return service
 
     def _wait_for_end(self, service: SyncerService) -> None:
-        """Wait until the service is stopped, or until the run is over and its learners are gone."""
+        """Wait until the service has to stop, or until the run is over and its learners are gone.
+
+        Here and below, `service.wait(seconds)` sleeps, and returns True as soon as the service has
+        been asked to stop or has failed.
+        """
         if service.has_ended and not service.num_learners():
+            # This syncer was started after the run's end, such as to export the model.
             log.info(
                 "the run is over; this syncer will keep serving the model until you stop it. To "
                 "train longer, raise the budget in the run file first"
             )
-            while service.has_ended:  # a site with a longer config reopens the run
+            while service.has_ended:  # a site whose config trains for longer reopens the run
                 if service.wait(POLL_S):
                     return
         while not service.has_ended:
-            if service.wait(POLL_S) and not service.has_ended:
+            must_stop = service.wait(POLL_S)
+            if must_stop and not service.has_ended:
                 return
+        self._wait_for_sites_to_finish(service)
+        # After a lost merger, `serve` starts a new service: learners may need the last versions.
+        if not isinstance(service.error, MergerLost):
+            self.stop()
+
+    def _wait_for_sites_to_finish(self, service: SyncerService) -> None:
+        """After the run's end, wait until the learners have left and reported their final loss."""
         log.info("the run is over; this syncer will exit when all sites have left")
-        while service.num_learners() and not service.wait(POLL_S):
-            pass  # a learner that is away counts for up to `max_away_s`
+        while service.num_learners():  # a disconnected learner counts for up to `max_away_s`
+            if service.wait(POLL_S):
+                break
         service.wait(self.linger_s)  # so that an open dashboard can show the end
         until_s = time.monotonic() + LAST_EVALUATION_S
+        # `expects_more` is true while a site may still be evaluating the final model.
         while service.history.expects_more and time.monotonic() < until_s:
             if service.wait(self.linger_s):
                 break
-        if not isinstance(service.error, MergerLost):  # learners may still need the last versions
-            self.stop()
 
     def _resume_after_rollback(self) -> int:
         """Take the run back once `atoll rollback` is done. If a standby takes it first, wait until
@@ -217,6 +241,7 @@ class SyncerProcess:
         self._check_address()
         blobs = blobs_of(self.options.root, self.settings.name)
         with suppress(BucketFailed, DiskFailed):  # a takeover checks it again
+            # Fail now if the store holds another run of the same name.
             check_run(blobs, run_id(self.options.secret))
         watch = OwnerWatch(blobs, self.takeover_after_s)
         while not self._stopping.is_set():
@@ -275,7 +300,7 @@ class SyncerProcess:
         address = service.address
         if not self.speaks_json:
             where = f"is being served at {address}"
-            if self.options.uses_mailbox:
+            if self.options.uses_mailbox:  # learners use the store, and never see this address
                 where = (
                     f"is in {self.options.root}; its page is at http://{address}/ on this machine"
                 )

@@ -47,9 +47,11 @@ class OpenRun:
         self.core = core
         self.parameters = parameters
         self.carry_out: Callable[[fx.Effect], None] | None = None
+        """Performs one effect. The driver sets it when the run begins."""
         self.clock = clock
         self._tape = None if tapes is None else _tape_of(tapes, core, clock)
         self._is_busy = False
+        """True during `tell`, which must not be re-entered."""
 
     @property
     def state(self) -> SyncerState:
@@ -58,7 +60,8 @@ class OpenRun:
 
     def names_in_use(self) -> list[str]:
         """Learners that are joining, are in the run, or just left and may have unmerged work."""
-        since_s, members = self.clock() - self.core.run.max_away_s, self.state.roster.members
+        since_s = self.clock() - self.core.run.max_away_s
+        members = self.state.roster.members
         present = [
             name
             for name, member in members.items()

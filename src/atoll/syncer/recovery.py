@@ -73,14 +73,17 @@ def recover(context: Context, recovered: Recovered) -> OpenRun | None:
     """Restore a run from its log, without reading any tensors. Returns None if the run has no
     layout yet, and raises SyncerError if a fixed setting has changed.
     """
-    found = stored_model(recovered)
+    found = stored_model(recovered)  # the layout, and the files of each fragment
     for note in recovered.notes:
         log.warning("%s", note)
-    given, snapshot, facts = context.settings, recovered.snapshot, recovered.facts
+    given = context.settings
+    snapshot = recovered.snapshot
+    facts = recovered.facts  # what the log has recorded since that snapshot
     _check_fixed_settings(given, recovered)
     if found is None:
         return None
     parameters = GlobalParameters(found.layout, given)
+    # The merge rule is in the log if it was chosen after the snapshot, and otherwise in that.
     chosen = (fact.merging for fact in reversed(facts) if isinstance(fact, Chosen))
     parameters.merging = next(chosen, snapshot.merging if snapshot else None)
     parameters.chains = found.chains
@@ -140,5 +143,6 @@ def _with_layout(settings: SyncerSettings, layout: Layout) -> RunSettings:
         fragment_sizes=sizes,
         up_bytes=model_bytes(up),
         down_bytes=model_bytes(down),
+        # Only a run with int4 in both directions may switch to fewer bits.
         coding_sizes=coding_sizes(model_bytes) if up == down == "int4" else {},
     )

@@ -38,7 +38,7 @@ class Revocations(dict[str, int]):
 
     def check(self, pass_: Pass, learner: str) -> None:
         """Raise Refusal if a pass is no longer valid, or isn't for `learner` (if given)."""
-        if 0 < pass_.ends < time.time():
+        if 0 < pass_.ends < time.time():  # 0 means that it never expires
             ended = time.strftime("%d %b %Y %H:%M %Z", time.localtime(pass_.ends))
             raise _refusal(pass_, "expired", f"this invite expired on {ended}")
         if learner and not pass_.admits(learner):
@@ -73,9 +73,12 @@ def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
     Returns False if a syncer is running, or the run hasn't started or was moved. Finding out can
     take a few seconds.
     """
-    watch, until_s = OwnerWatch(blobs), time.monotonic() + 2 * SILENCE_S
+    # Like a standby syncer, wait until the log shows that no syncer is alive.
+    watch = OwnerWatch(blobs)
+    until_s = time.monotonic() + 2 * SILENCE_S
     while (decision := watch.poll()).action == WAIT:
-        if not decision.entry or time.monotonic() > until_s:
+        has_no_log = decision.entry == 0
+        if has_no_log or time.monotonic() > until_s:
             return False
         time.sleep(POLL_S)
     run = read_run(blobs)
@@ -83,5 +86,6 @@ def revoke_in_log(blobs: Blobs, name: str, issued_ms: int) -> bool:
         return False
     has_ended = Stopped(has_ended=True) in run.last_facts
     at_ms = revocations_in(run).add(name, [issued_ms])
+    # Own the log for a single entry, which also says that nobody is serving the run.
     take_over(blobs, run).append([Revoked(name, at_ms), Stopped(has_ended)])
     return True

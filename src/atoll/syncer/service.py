@@ -1,7 +1,9 @@
 """The syncer service for one run: how it starts, what it does every second, and how it stops.
 
 `SyncerService` creates and wires up the threads, the driver, the mergers and the HTTP server.
-`main.py` runs it, and starts a new service if this one ends with a recoverable error.
+`main.py` runs it, and starts a new service if this one ends with a recoverable error. The run's
+files are in a *store* (a folder or a bucket), which the code accesses as `Blobs`. They include its
+*log*, the durable record of all merges and decisions.
 
 To start, it takes over the run, reads the log, and then listens. Without TLS it only accepts local
 connections. To stop, it stops listening, closes the learners' connections, lets the workers finish,
@@ -51,10 +53,12 @@ from atoll.syncer.api.control_socket import ControlSocket
 from atoll.syncer.api.handlers import Handlers
 from atoll.syncer.api.mailbox import SyncerMailbox
 from atoll.syncer.api.reception import Reception
+from atoll.syncer.api.tile_gate import TileGate
 from atoll.syncer.api.transfers import TransferDesk
 from atoll.syncer.bill import Bill
 from atoll.syncer.context import Context, Counts
 from atoll.syncer.driver import SyncerDriver
+from atoll.syncer.log_thread import LogThread
 from atoll.syncer.merger import MergerFailed, MergerLost
 from atoll.syncer.merger.pool import MergerPool, PoolOptions
 from atoll.syncer.notes import Notes
@@ -62,7 +66,7 @@ from atoll.syncer.recovery import recover
 from atoll.syncer.revocations import revocations_in
 from atoll.syncer.settings import SyncerSettings
 from atoll.syncer.status import StatusBoard
-from atoll.syncer.threads import ControlThread, LogThread, Workers
+from atoll.syncer.threads import ControlThread, Workers
 from atoll.tensors import Layout
 from atoll.threads import log_crash, start_task
 from atoll.throttle import Throttle
@@ -72,6 +76,7 @@ log = logging.getLogger("atoll.syncer")
 GOODBYE_S = 2.0
 """How long open requests may take to finish when the service stops."""
 SWEEP_S = 1.0
+"""How often the limits are checked, and the status is recorded."""
 LOG_AGAIN_S = 600.0
 """A problem that comes and goes is logged at most this often."""
 MIN_PROBLEM_S = 10.0
@@ -87,11 +92,14 @@ class SyncerOptions:
     new: bool = False
     """Start a new run, instead of continuing one."""
     after_entry: int = 0
-    """Take over only if the log still ends with this entry; 0: take over in any case."""
+    """Take over only if the log still ends with this entry. If it has grown, another syncer is
+    alive, and `start` raises `Fenced`. With 0, take over in any case.
+    """
     tls: ServerContext | None = None
     tapes: Path | None = None
     """A folder in which to record all decisions."""
     disk: Disk | None = None
+    """Replaces the file system calls, for tests."""
     uses_mailbox: bool = False
     """Whether learners can reach only the store, not this machine. They then send their messages as
     files, called *letters* (`api/mailbox.py`).
@@ -119,19 +127,22 @@ class SyncerService:
     history: History
     _reception: Reception
     _transfers: TransferDesk
+    _tile_gate: TileGate
 
     def __init__(self, settings: SyncerSettings, options: SyncerOptions) -> None:
         self.settings = settings
         self.options = options
         self.counts = Counts()
         self.error: Exception | None = None
-        self._over = threading.Event()
+        """The first error that stopped the service, from any thread."""
+        self._should_stop = threading.Event()
         self._is_running = False
         self._connections = Connections()
         self._runner: web.AppRunner | None = None
         self._mailbox: SyncerMailbox | None = None
         self._mergers: MergerPool | None = None
         self._last_problem = ""
+        """The last problem that `_log_health` saw, without its digits; empty while all is well."""
         self._health_throttle = Throttle(LOG_AGAIN_S)
 
     def start(self) -> Address:
@@ -147,8 +158,9 @@ class SyncerService:
         self._open_run()
         self._is_running = True
         try:
-            listener, context = listen(service.host, service.port), self.driver.context
-            asyncio.run_coroutine_threadsafe(self._serve(listener), context.control.loop).result()
+            listener = listen(service.host, service.port)
+            loop = self.driver.context.control.loop
+            asyncio.run_coroutine_threadsafe(self._serve(listener), loop).result()
             self.address = Address(service.host, listener.getsockname()[1])
         except BaseException:
             self.stop()
@@ -170,21 +182,21 @@ class SyncerService:
             return 0
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the service should stop, and return False on a timeout. If it ended because of
-        an exception, `error` holds it.
+        """Wait until the service has been asked to stop, or has failed (see `error`). Returns True
+        in both cases, and False on a timeout.
         """
-        return self._over.wait(timeout_s)
+        return self._should_stop.wait(timeout_s)
 
     def ask_to_stop(self) -> None:
         """Make `wait` return. Call it from any thread."""
-        self._over.set()
+        self._should_stop.set()
 
     def stop(self) -> None:
         """Stop everything, and write a final snapshot unless there was an error. Idempotent."""
         if self._is_running:
             self._is_running = False
-            self._shut_down(snapshot=self.error is None, has_ended=self.has_ended)
-        self._over.set()
+            self._shut_down(is_clean=self.error is None, has_ended=self.has_ended)
+        self._should_stop.set()
 
     def _fail(self, error: Exception) -> None:
         """Stop the service after an error. Call it from any thread."""
@@ -196,7 +208,7 @@ class SyncerService:
                 log.error("%s", error)
             else:
                 log.error("the syncer can't continue", exc_info=error)
-        self._over.set()
+        self._should_stop.set()
 
     # ------------------------------------------------------------ starting
 
@@ -232,20 +244,24 @@ class SyncerService:
 
     def _restore(self, context: Context, recovered: Recovered | None) -> None:
         """Create the driver, with the run's state from its log."""
-        options, blobs, control = self.options, context.log.blobs, context.control
-        run = None if recovered is None else recover(context, recovered)
+        options = self.options
+        blobs = context.log.blobs
+        run, usage, snapshot = None, None, None  # a new run has nothing to restore
+        if recovered is not None:
+            run = recover(context, recovered)
+            usage = recovered.usage
+            snapshot = recovered.snapshot
         self.history = History(blobs)
-        usage = None if recovered is None else recovered.usage
-        times, last = load_status(blobs).get("times", {}), account_in(self.history.past.status)
-        snapshot = recovered.snapshot if recovered else None
-        self.driver = SyncerDriver(context, times, snapshot, self._start_mergers)
-        self.bill = Bill(self.driver, usage, last, options.earlier)
-        wall_times = self.history.past.status.get("wall_times", {})
-        self._board = StatusBoard(self.driver, self.bill, wall_times)
+        phase_times = load_status(blobs).get("times", {})
+        last_status = self.history.past.status  # as the previous syncer saved it for the dashboard
+        self.driver = SyncerDriver(context, phase_times, snapshot, self._start_mergers)
+        self.bill = Bill(self.driver, usage, account_in(last_status), options.earlier)
+        self._board = StatusBoard(self.driver, self.bill, last_status.get("wall_times", {}))
         self.driver.on_phase = self._board.save
         self._reception = Reception(self.driver)
-        self._transfers = TransferDesk(self._reception, options.secret, self._connections)
-        control.start()
+        self._transfers = TransferDesk(self._reception)
+        self._tile_gate = TileGate(self._reception, options.secret, self._connections)
+        context.control.start()
         if run is not None:
             self.driver.resume_now(run).result()
 
@@ -253,7 +269,8 @@ class SyncerService:
         """Start the mergers. Merger processes get ready in the background, while learners
         connect.
         """
-        options, store = self.options, f"{self.options.root}/{self.settings.name}"
+        options = self.options
+        store = f"{options.root}/{self.settings.name}"
         self._mergers = MergerPool(
             layout,
             PoolOptions(
@@ -264,14 +281,16 @@ class SyncerService:
                 num_learners=self.settings.protocol.M,
                 tls=options.tls,
                 on_ray=bool(self.settings.service.ray),
-                gate=self._transfers,
+                gate=self._tile_gate,
                 on_lost=self._fail,
             ),
         )
         return self._mergers
 
     def _hand_over(self, connection: socket.socket, number: int, lane: int) -> None:
-        """Give a connection that carries tiles to the merger for its lane."""
+        """Give a connection that carries tiles (chunks of tensors) to the merger that owns its
+        lane (share of the tiles).
+        """
         if self._mergers is None:
             connection.close()
         else:
@@ -285,9 +304,10 @@ class SyncerService:
         """Create the run, or take it over. The previous syncer notices on its next write to the
         log.
         """
-        options, run = self.options, self.settings.name
+        options = self.options
+        run = self.settings.name
         blobs = blobs_of(options.root, run, options.disk)
-        check_run(blobs, run_id(options.secret))
+        check_run(blobs, run_id(options.secret))  # the store may hold another run of this name
         if _is_placed_elsewhere(blobs, options.placement):
             raise Fenced("`atoll up` has moved the run's syncer to another machine")
         if options.new:
@@ -295,9 +315,9 @@ class SyncerService:
             writer = begin_run(blobs, run, self.settings.numbers())
             return blobs, None, writer
         blobs, recovered = read_run_in(options.root, run, options.disk)
-        gone = moved_to(recovered)
-        if gone and gone != f"{options.root}/{run}":
-            raise SyncerError(f"this run was moved to {gone}: start its syncer from there")
+        new_location = moved_to(recovered)
+        if new_location and new_location != f"{options.root}/{run}":
+            raise SyncerError(f"this run was moved to {new_location}: start its syncer from there")
         if 0 < options.after_entry < recovered.end.number:
             raise Fenced("its syncer came back while this standby was taking over")
         if recovered.snapshot is not None:
@@ -309,7 +329,9 @@ class SyncerService:
 
     async def _serve(self, listener: socket.socket) -> None:
         """Start the HTTP server and the mailbox, on the control thread."""
-        root, context, tls = f"{ROOT}/{{run}}", self.driver.context, self.options.tls
+        root = f"{ROOT}/{{run}}"
+        context = self.driver.context
+        tls = self.options.tls
         checks: Any = guard(self.options.secret, context, self._connections, is_local=tls is None)
         app = web.Application(middlewares=[checks])
         app.add_routes(ControlSocket(self._reception).routes(root))
@@ -344,7 +366,8 @@ class SyncerService:
 
     async def _enforce_limits(self) -> None:
         """Every second: check `max_cost` and `max_hours`, and drop uploads that have stalled."""
-        driver, idle_s = self.driver, self.settings.service.upload_idle_s
+        driver = self.driver
+        idle_s = self.settings.service.upload_idle_s
         while True:
             await asyncio.sleep(min(SWEEP_S, idle_s / 2))
             self.bill.charge()
@@ -353,8 +376,8 @@ class SyncerService:
                 driver.context.control.ask(driver.stop_run, why)
             elif why and driver.phase in ("starting", INITIAL):
                 self._fail(SyncerError(f"no site has brought a model yet, and {why}"))
-            for place in driver.uploads.forget_idle(time.monotonic() - idle_s):
-                log.info("dropped the upload of %s, fragment %d: it had stalled", *place)
+            for upload_key in driver.uploads.forget_idle(time.monotonic() - idle_s):
+                log.info("dropped the upload of %s, fragment %d: it had stalled", *upload_key)
 
     async def _record_status(self) -> None:
         """Every second: add the status to the dashboard's history, and log changes of health."""
@@ -384,16 +407,18 @@ class SyncerService:
 
     # ------------------------------------------------------------ stopping
 
-    def _shut_down(self, snapshot: bool, has_ended: bool) -> None:
-        """Stop everything, in reverse order of startup."""
+    def _shut_down(self, is_clean: bool, has_ended: bool) -> None:
+        """Stop everything, in reverse order of startup. Only a clean stop saves the state: after an
+        error, it may be wrong.
+        """
         context = self.driver.context
         if self._runner is not None:
-            ending = self._stop_serving(self._runner, snapshot)
+            ending = self._stop_serving(self._runner, is_clean)
             asyncio.run_coroutine_threadsafe(ending, context.control.loop).result()
         context.workers.finish()
         self._stop_mergers()
         context.log.finish()
-        if snapshot:
+        if is_clean:
             self.history.save()
             context.control.ask(self.driver.snapshots.write_last).result()
             context.log.close(has_ended)
@@ -401,14 +426,15 @@ class SyncerService:
         if self.driver.run is not None:  # in this thread, since the control thread may have failed
             self.driver.run.close()
 
-    async def _stop_serving(self, runner: web.AppRunner, snapshot: bool) -> None:
+    async def _stop_serving(self, runner: web.AppRunner, is_clean: bool) -> None:
+        """On the control thread: end the periodic tasks, and close all connections."""
         self._enforcing.cancel()
         self._recording.cancel()
         await asyncio.wait([self._enforcing, self._recording])
         await self._connections.close()
         if self._mailbox is not None:
             await self._mailbox.close()
-        if snapshot:  # so that open dashboards show the last status
+        if is_clean:  # so that open dashboards show the last status
             self.history.add(self._board.status())
         self.driver.is_stopping = True
         self._reception.close_all("the syncer is stopping")

@@ -2,6 +2,9 @@
 
 Users write them in a run file, which `launcher/config/run_file.py` reads. The model's layout isn't
 a setting, because the first learner sends it.
+
+The letters are the Decoupled DiLoCo paper's: M learners, P fragments, and H training steps between
+two merges of a fragment.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from atoll.tensors.settings import (
     Merging,
     OuterSettings,
     Rule,
+    Start,
 )
 from atoll.tensors.start import start_of
 from atoll.tensors.tiles import TILE_NUMEL
@@ -180,7 +184,9 @@ class SyncerSettings:
         return Retention(num_permanent=self.service.keep_snapshots, budget=self.run.budget)
 
     def numbers(self) -> dict[str, Any]:
-        """The settings that can't change during a run, because its log depends on them."""
+        """The settings that can't change during a run, because its log depends on them. The log
+        stores them, and a restarted syncer compares its own with them.
+        """
         merge = msgspec.to_builtins(self.merge)
         for name in self.auto_keys:
             table = merge if name == "rule" else merge["outer"]
@@ -190,17 +196,13 @@ class SyncerSettings:
     def merging(self, layout: Layout, varied: Collection[str], training: str = "") -> Merging:
         """Choose the merge rule and the outer optimizer, by whether the model is new or pretrained.
 
+        A new model gets the `lifted` rule, and any other the `mean`. Values in the run file win.
+
         `varied` names the tensors whose initial values look trained (see `start_of`). `training` is
-        the kind of training that the first trusted site reported, such as `FINE_TUNE`. The site may
-        know more than the weights show.
+        the kind of training that the first trusted site reported, such as `FINE_TUNE`.
         """
-        training = self.run.training_before or training
-        start, evidence = start_of(layout, varied, self.run.start)
-        is_auto = self.run.start == "auto"
-        if start == "new" and is_auto and training in NOT_NEW:
-            start, evidence = "trained", "at the first site, it is mostly frozen or loaded by name"
-        if start == "new" and is_auto and self.run.done_before:
-            start, evidence = "trained", "it is from an earlier run"
+        training = self.run.training_before or training  # a continued run keeps its kind
+        start, evidence = self._starting_model(layout, varied, training)
         is_new = start == "new"
         if "rule" not in self.auto_keys:
             why = "as set in the run file"
@@ -218,12 +220,29 @@ class SyncerSettings:
         # Lifting would change each network's update separately, and they would no longer match.
         if is_new and training == NEW_GAME:
             rule, what = "mean", "the model is new, but has several optimizers, as a GAN does"
+        # Keep the outer optimizer's values that the user has set. The rest follow from the rule.
         values = asdict(self.merge.outer)
         given = {name: value for name, value in values.items() if name not in self.auto_keys}
         if training == FINE_TUNE and not is_new:
             given.setdefault("momentum", outer_momentum(self.protocol.M))
         merge = _with_outer(replace(self.merge, rule=rule), given, self.protocol)
         return Merging(merge, f"{what} ({evidence})", is_new)
+
+    def _starting_model(
+        self, layout: Layout, varied: Collection[str], training: str
+    ) -> tuple[Start, str]:
+        """What kind of model the run starts with, and the evidence as text.
+
+        Weights that look untrained may mislead. Unless the run file says "new", what we know about
+        their origin overrules them.
+        """
+        start, evidence = start_of(layout, varied, self.run.start)
+        if start == "new" and self.run.start == "auto":
+            if training in NOT_NEW:
+                return "trained", "at the first site, it is mostly frozen or loaded by name"
+            if self.run.done_before:
+                return "trained", "it is from an earlier run"
+        return start, evidence
 
     def for_learners(self, epoch: int, layout: str) -> dict[str, Any]:
         """The response to `GET settings`."""
@@ -257,11 +276,11 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
     recipe = plain.get("recipe", "default")
     if not isinstance(recipe, str) or recipe not in RECIPES:
         raise SettingsError(f"recipe = {recipe!r}: use {' or '.join(RECIPES)}")
-    usual = RECIPES[recipe]
-    protocol = _protocol_from({**usual.get("protocol", {}), **plain.get("protocol", {})})
+    defaults = RECIPES[recipe]
+    protocol = _protocol_from({**defaults.get("protocol", {}), **plain.get("protocol", {})})
     service = _build(ServiceSettings, plain.get("service", {}))
     run = {"layout": PENDING_LAYOUT, **plain.get("run", {})}
-    merge = {"rule": AUTO, **usual.get("merge", {}), **plain.get("merge", {})}
+    merge = {"rule": AUTO, **defaults.get("merge", {}), **plain.get("merge", {})}
     outer = {name: value for name, value in plain.get("outer", {}).items() if value != AUTO}
     auto_keys = tuple(key.name for key in fields(OuterSettings) if key.name not in outer)
     if merge["rule"] == AUTO:
@@ -269,14 +288,16 @@ def settings_from(plain: Mapping[str, Any]) -> SyncerSettings:
         auto_keys = ("rule", *auto_keys)
     has_own_outer_step = "rule" in merge or bool(outer)
     if has_own_outer_step and run.get("rate_factor", AUTO) == AUTO:
-        run["rate_factor"] = 1.0  # the factor was measured with the default outer step
+        # Don't scale the sites' learning rate: the automatic factor was measured with the default
+        # merge rule and outer optimizer, and may not suit the user's.
+        run["rate_factor"] = 1.0
     return SyncerSettings(
         run=_build(RunSettings, run),
         protocol=protocol,
         merge=_with_outer(_build(MergeSettings, merge), outer, protocol),
         service=service,
         job=_build(JobSettings, plain.get("job", {})),
-        uplink=cast(Codec, plain.get("uplink", usual["uplink"])),
+        uplink=cast(Codec, plain.get("uplink", defaults["uplink"])),
         seed=plain.get("seed", 0),
         auto_keys=auto_keys,
         tile_numel=plain.get("tile_numel", TILE_NUMEL),

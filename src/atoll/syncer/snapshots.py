@@ -12,6 +12,16 @@ stopping, and when the disk has no room.
 
 The new full copies are recorded in the log before the snapshot is written. Otherwise a syncer that
 has just been replaced could delete the old copies, while its successor doesn't know the new ones.
+
+So a snapshot goes back and forth between two threads. Without folding, step 2 leads straight to 4:
+
+    1. control thread   `reached`          a snapshot is due: copy the state
+    2. worker           `_fold_all`        write full copies, and queue them for the log
+    3. control thread   `_on_folded`       they are in the log; the next `reached` goes on
+    4. worker           `_write`           write the snapshot, and delete old files
+    5. control thread   `_on_finished`     the next snapshot may start
+
+A snapshot at a *milestone*, such as each tenth of the run's budget, is kept for `atoll rollback`.
 """
 
 from __future__ import annotations
@@ -43,11 +53,11 @@ from atoll.common.store.log.retention import (
 from atoll.common.store.log.snapshots import Kept, Snapshot, write_snapshot
 from atoll.core.syncer.state import SyncerState
 from atoll.syncer.context import Context
+from atoll.syncer.log_thread import EntryId
 from atoll.syncer.merger import MergerFailed
 from atoll.syncer.merger.orders import FULL
 from atoll.syncer.merger.pool import MergerPool
 from atoll.syncer.open_run import OpenRun
-from atoll.syncer.threads import EntryId
 from atoll.tensors.sizes import DISK_SHARE, encoded_bytes
 from atoll.tensors.tiles import bytes_of
 
@@ -73,6 +83,13 @@ LOW_DISK_SPACE = (
     "a long run needs at least {} in {}, and {} are free there. If a trainer saves its checkpoints "
     "on that disk, free some space, or put the run on another disk"
 )
+
+
+def _num_increments(chain: Chain) -> int:
+    """How many increments a fragment has on top of its full copy. Its `Chain` lists its files, and
+    `needed` is the full copy followed by those increments.
+    """
+    return len(chain.needed) - 1
 
 
 class _Capture(Struct, frozen=True):
@@ -105,30 +122,38 @@ class Snapshots:
         snapshot.
         """
         self.newest = newest
-        self._context, self._blobs = context, context.log.blobs
+        """The last snapshot that was written. The snapshot worker updates it."""
+        self._context = context
+        self._blobs = context.log.blobs
         self._run: OpenRun | None = None
         self._retention = context.settings.retention
         self._num_merges = 0
+        """The merges since the last snapshot began."""
         self._under_way = False
         self._trimmed: Snapshot | None = None
+        """The result of the last `make_room`. Trimming the same snapshot again frees nothing."""
         self._folded_capture: _Capture | None = None
         """A snapshot whose full copies are in the log, and which has to be written next."""
         self._last_s = 0.0
         self._last_entry = 0 if newest is None else newest.entry
+        """The core's time and the log entry at which the last snapshot began."""
 
     def begin(self, run: OpenRun, mergers: MergerPool) -> None:
         """Start tracking a run."""
-        self._run, self._mergers, self._last_s = run, mergers, run.state.now_s
+        self._run = run
+        self._mergers = mergers
+        self._last_s = run.state.now_s
         # Count the earlier syncers' merges too, or a syncer that is restarted often would never
         # fold.
-        self._num_merges = sum(len(chain.needed) - 1 for chain in run.parameters.chains.values())
+        self._num_merges = sum(_num_increments(chain) for chain in run.parameters.chains.values())
         if isinstance(self._blobs, FolderBlobs):
             self._check_disk(run, self._blobs.root)
 
     def _check_disk(self, run: OpenRun, folder: Path) -> None:
         """Warn if a long run would take more than half of the available disk space."""
         needed_bytes = MIN_COPIES * encoded_bytes("fp32", run.parameters.layout.numel)
-        chains, free_bytes = run.parameters.chains.values(), self._free_bytes()
+        chains = run.parameters.chains.values()
+        free_bytes = self._free_bytes()
         own_bytes = sum(stored.num_bytes for chain in chains for stored in chain.needed)
         if 2 * needed_bytes > free_bytes + own_bytes:
             self._warn(LOW_DISK_SPACE.format(decimal(needed_bytes), folder, decimal(free_bytes)))
@@ -145,6 +170,7 @@ class Snapshots:
         """Start a snapshot if one is due. Called each time the core has applied a log entry."""
         assert self._run is not None, "entries are only reported once the run has begun"
         state = self._run.state
+        # Milestones are fractions of the run's length, which a site that joins may change.
         length = state.workload.length.total(self._context.settings.run)
         self._retention = Retention(self._retention.num_permanent, length)
         is_due = self._is_due(state, entry_id)
@@ -153,14 +179,17 @@ class Snapshots:
             workers.submit(workers.snapshot, self._write, self._folded_capture)
             self._folded_capture = None
         elif is_due and not self._under_way:
-            self._under_way, self._num_merges = True, 0
-            self._last_s, self._last_entry = state.now_s, entry_id.entry
+            self._under_way = True
+            self._num_merges = 0
+            self._last_s = state.now_s
+            self._last_entry = entry_id.entry
             workers.submit(workers.snapshot, self._fold_all, self._capture(self._run, entry_id))
 
     def _is_due(self, state: SyncerState, entry_id: EntryId) -> bool:
         """Whether any of the reasons for a new snapshot applies."""
         settings = self._context.settings
-        service, passed_s = settings.service, state.now_s - self._last_s
+        service = settings.service
+        passed_s = state.now_s - self._last_s
         num_rounds = self._num_merges / len(state.fragments)
         has_many_merges = num_rounds >= service.snapshot_every_merges / settings.protocol.P
         has_old_merges = self._num_merges > 0 and passed_s >= service.snapshot_every_s
@@ -186,7 +215,8 @@ class Snapshots:
 
     def _capture(self, run: OpenRun, entry_id: EntryId) -> _Capture:
         """Copy the run's state, which must be exactly the state after the given entry."""
-        context, parameters = self._context, run.parameters
+        context = self._context
+        parameters = run.parameters
         snapshot = Snapshot(
             entry=entry_id.entry,
             digest=entry_id.digest,
@@ -221,8 +251,8 @@ class Snapshots:
         trouble = ""
         due = []
         if self._is_worth_folding(chains):
-            due = [fragment for fragment, chain in chains.items() if len(chain.needed) > 1]
-        for fragment in sorted(due, key=lambda fragment: -len(chains[fragment].needed)):
+            due = [fragment for fragment, chain in chains.items() if _num_increments(chain) > 0]
+        for fragment in sorted(due, key=lambda fragment: -_num_increments(chains[fragment])):
             try:
                 if not self._context.workers.stopping.is_set():
                     folded.append(self._fold(fragment, chains))
@@ -233,7 +263,7 @@ class Snapshots:
             capture, snapshot=replace(capture.snapshot, chains=chains), trouble=trouble
         )
         if folded:
-            then = partial(self._folded, folded, capture)
+            then = partial(self._on_folded, folded, capture)
             self._context.log.write([Folded(full) for full in folded], then)
         else:
             self._write(capture)
@@ -246,6 +276,7 @@ class Snapshots:
             fragment: sum(increment.num_bytes for increment in chains[fragment].needed[1:])
             for fragment in chains
         }
+        # Fold earlier if the increments crowd the disk, or late learners must download them all.
         is_crowded = sum(increments_bytes.values()) > DISK_SHARE * self._free_bytes()
         ratio = 1 if is_crowded or self._context.in_bucket else FOLD_AT
         return any(
@@ -269,11 +300,13 @@ class Snapshots:
         """
         assert self._run is not None, "a snapshot is of a run"
         tiles = self._run.parameters.layout.tiles[fragment]
+        # Each merger also writes a parity file, which is about the size of one tile.
         copy_bytes = bytes_of([*tiles, *tiles[: len(self._mergers.mergers)]], "fp32")
         rounds_bytes = sum(
             increment.num_bytes for chain in chains.values() for increment in chain.increments[-2:]
         )
-        needed_bytes, free_bytes = copy_bytes + rounds_bytes, self._free_bytes()
+        needed_bytes = copy_bytes + rounds_bytes
+        free_bytes = self._free_bytes()
         if needed_bytes > free_bytes:
             assert isinstance(self._blobs, FolderBlobs), "a bucket always has room"
             raise DiskFull(self._blobs.root, needed_bytes, free_bytes)
@@ -302,9 +335,10 @@ class Snapshots:
             )
         if trouble:
             log.error("%s", trouble)
-        self._context.control.ask(self._finished, trouble)
+        self._context.control.ask(self._on_finished, trouble)
 
     def _free_bytes(self) -> int:
+        """The free disk space; practically unlimited in a bucket, or if it can't be read."""
         if isinstance(self._blobs, FolderBlobs):
             with suppress(StoreError):  # the next write reports that
                 return self._blobs.free_bytes()
@@ -317,14 +351,34 @@ class Snapshots:
                 self.newest = self._trimmed = make_room(self._blobs, self.newest)
 
     def _with_kept(self, capture: _Capture) -> Snapshot:
-        """Return the captured snapshot with its list of the snapshots to keep, itself included."""
-        retention, snapshot = self._retention, capture.snapshot
+        """Return the captured snapshot with its list of the snapshots to keep, itself included.
+        `remove_unneeded` later deletes the files of all others.
+        """
+        own = self._record_of(capture)
+        older_kept = self.newest.kept if self.newest else ()
+        # An older snapshot can only have more tokens than this one if a rollback has undone it.
+        before = [
+            replace(older, is_undone=older.is_undone or older.tokens > capture.merged)
+            for older in older_kept
+        ]
+        # A trainer may write its new checkpoint before it deletes the old one. So the disk only
+        # counts as short if it was at the last snapshot too.
+        free_bytes = max(recent.free_bytes for recent in [*before[-1:], own])
+        # If the milestones take too much of the disk, some lose their label and become ordinary.
+        for given_up in beyond_share(self._blobs, before, capture.snapshot.chains, free_bytes):
+            self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
+            before[before.index(given_up)] = replace(given_up, milestone="")
+        return replace(capture.snapshot, kept=self._retention.kept([*before, own]))
+
+    def _record_of(self, capture: _Capture) -> Kept:
+        """The captured snapshot's own item in the list of kept snapshots."""
+        snapshot = capture.snapshot
         chains = snapshot.chains
-        milestone = retention.milestone(self._last_spent, capture.spent)
+        milestone = self._retention.milestone(self._last_spent, capture.spent)
         num_bytes = sum(stored.num_bytes for chain in chains.values() for stored in chain.needed)
         has_new_files = chains != (self.newest.chains if self.newest else {})
-        is_full = has_new_files and all(len(chain.needed) == 1 for chain in chains.values())
-        kept = Kept(
+        is_full = has_new_files and all(_num_increments(chain) == 0 for chain in chains.values())
+        return Kept(
             entry=snapshot.entry,
             tokens=capture.merged,
             spent=capture.spent,
@@ -334,32 +388,22 @@ class Snapshots:
             is_full=is_full,
             free_bytes=self._free_bytes(),
         )
-        older_kept = self.newest.kept if self.newest else ()
-        # An older snapshot can only have more tokens than this one if a rollback has undone it.
-        before = [
-            replace(older, is_undone=older.is_undone or older.tokens > capture.merged)
-            for older in older_kept
-        ]
-        # A trainer may write its new checkpoint before it deletes the old one. So the disk only
-        # counts as short if it was at the last snapshot too.
-        free_bytes = max(recent.free_bytes for recent in [*before[-1:], kept])
-        for given_up in beyond_share(self._blobs, before, chains, free_bytes):
-            self._warn(SNAPSHOT_DELETED.format(given_up.milestone))
-            before[before.index(given_up)] = replace(given_up, milestone="")
-        return replace(snapshot, kept=retention.kept([*before, kept]))
 
     # ------------------------------------------------------------ on the control thread again
 
-    def _folded(self, folded: list[Stored], capture: _Capture) -> None:
+    def _on_folded(self, folded: list[Stored], capture: _Capture) -> None:
         """Start using the new full copies, now that they are in the log. The next call of `reached`
         writes the snapshot, unless the syncer is stopping.
         """
         assert self._run is not None, "a snapshot is of a run"
         for full in folded:
-            self._run.parameters.fold(place_of(full.name)[0], full)
+            fragment = place_of(full.name)[0]
+            self._run.parameters.fold(fragment, full)
         self._folded_capture = capture
 
-    def _finished(self, trouble: str) -> None:
+    def _on_finished(self, trouble: str) -> None:
         """Record the outcome of a snapshot. A failure counts as a merge, so that it is retried."""
-        self.trouble, self._under_way = trouble, False
-        self._num_merges += int(bool(trouble))
+        self.trouble = trouble
+        self._under_way = False
+        if trouble:
+            self._num_merges += 1

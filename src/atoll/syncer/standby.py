@@ -50,8 +50,10 @@ class OwnerWatch:
     silence_s: float = SILENCE_S
     clock: Callable[[], float] = time.monotonic
     _cursor: Cursor | None = None
+    """Our position in the log; None before the first read."""
     _last_entry: Entry | None = None
     _silent_since_s: float = 0.0
+    """When we last saw a new entry, or failed to read the log."""
 
     def poll(self) -> StandbyDecision:
         """Read any new entries, and decide what to do. May block if the store is slow."""
@@ -67,9 +69,11 @@ class OwnerWatch:
         return self._decide(now_s - self._silent_since_s)
 
     def _read_new_entries(self, now_s: float) -> None:
+        """Advance to the end of the log. Each new entry restarts the silence timer."""
         if self._cursor is None:
             run = read_run(self.blobs)
-            self._cursor, self._silent_since_s = run.end, self.clock()
+            self._cursor = run.end
+            self._silent_since_s = self.clock()
             self._last_entry = run.entries[-1] if run.entries else None
         # A standby that was frozen, or was serving, may be waiting for an entry that has been
         # deleted since. That looks just like silence, so make sure that the log ends here.
@@ -77,12 +81,14 @@ class OwnerWatch:
         try:
             entries = self._cursor.read_to_end() if is_silent else iter(self._cursor.read, None)
             for entry in entries:
-                self._last_entry, self._silent_since_s = entry, self.clock()
+                self._last_entry = entry
+                self._silent_since_s = self.clock()
         except Trimmed:
             self._cursor = None  # these entries are gone: start again at the newest snapshot
             self._read_new_entries(now_s)
 
     def _decide(self, silent_s: float) -> StandbyDecision:
+        """Decide from the log's last entry, which we first saw `silent_s` ago."""
         assert self._cursor is not None, "the log was read"
         entry, last = self._cursor.number, self._last_entry
         who = "its syncer" if last is None else str(last.owner)

@@ -59,10 +59,10 @@ def describe(model: nn.Module) -> ModelDescription:
     specs: list[TensorSpec] = []
     tensors: dict[str, Tensor] = {}
     frozen: dict[str, Tensor] = {}
-    unused = _replaced_by_peft(model)
-    for name, (own_name, tensor) in zip(names, named, strict=True):
+    unused_prefixes = _replaced_by_peft(model)
+    for name, (original_name, tensor) in zip(names, named, strict=True):
         is_buffer = not isinstance(tensor, nn.Parameter)
-        if own_name.startswith(unused):
+        if original_name.startswith(unused_prefixes):
             continue
         if not is_buffer and not tensor.requires_grad:
             frozen[name] = tensor
@@ -155,8 +155,8 @@ def digest(name: str, tensor: Tensor, is_wanted: bool = True) -> str:
             return hasher.hexdigest()
         # Only `random()` gives the same numbers in every version of Python.
         generator = random.Random(repr(shape_of(tensor)))
-        places = [int(generator.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
-        sample = values[[*places, -1]].tolist()  # added tokens are an embedding's last rows
+        positions = [int(generator.random() * len(values)) for _ in range(SAMPLE_SIZE - 1)]
+        sample = values[[*positions, -1]].tolist()  # added tokens are an embedding's last rows
         return FrozenDigest(hasher.hexdigest(), _precision_of(slices), tuple(sample)).text()
 
 
@@ -186,7 +186,8 @@ def _gathered(tensor: Tensor) -> Iterator[Tensor]:
 def _digest_of_slice(values: Tensor) -> bytes:
     """Floating-point values are hashed as bf16 if that loses nothing, and otherwise as fp32."""
     if values.is_floating_point() and values.dtype != torch.bfloat16:
-        values, halved = values.float(), values.bfloat16()
+        halved = values.bfloat16()
+        values = values.float()
         if torch.equal(halved.float(), values):
             values = halved
     return hashlib.sha256(byte_view(values.contiguous())).digest()

@@ -58,8 +58,12 @@ class FastestKernels:
         self.trouble = ""
         """Why the fused kernels can't be used; empty unless loading them has failed."""
         self._fused: Kernels | None = None
+        """The numba kernels, once they are imported."""
         self._child: _Compiler | None = None
-        self._period_began_s, self._numel = time.monotonic(), 0
+        """The process that compiles them, from its start until they are imported."""
+        self._period_began_s = time.monotonic()
+        self._numel = 0
+        """How many values were processed in the current period (`PERIOD_S`)."""
         self._lock = threading.RLock()
         # Hold the lock while forking. A DataLoader worker that is forked in the middle of the
         # import could never import numba.
@@ -105,11 +109,13 @@ class FastestKernels:
 
     def _kernels_for(self, numel: int) -> Kernels:
         """Count a call with this many values, and return the kernels to use for it."""
+        # If another thread holds the lock, it may be importing numba. Use torch instead of waiting.
         if self._fused is None and self._lock.acquire(blocking=False):
             try:
                 self._advance(numel)
             except Exception as error:  # noqa: BLE001  # whatever numba raises only costs speed
-                self.trouble, self._child = TROUBLE % error, None
+                self.trouble = TROUBLE % error
+                self._child = None
                 log.warning(TROUBLE, error)
             finally:
                 self._lock.release()
@@ -123,7 +129,8 @@ class FastestKernels:
             return
         if self._child is None:
             if time.monotonic() > self._period_began_s + PERIOD_S:
-                self._period_began_s, self._numel = time.monotonic(), 0
+                self._period_began_s = time.monotonic()
+                self._numel = 0
             self._numel += numel
             if self._numel >= BUSY_NUMEL:
                 self._child = _Compiler()

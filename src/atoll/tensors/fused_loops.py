@@ -8,6 +8,10 @@ tile) is passed as three integers: its address, bits per value and number of val
 the number of files varies from merge to merge. A model's values are passed like a file in bf16 or
 fp32.
 
+A quantized file has an fp32 scale for each block, and then the packed integer codes. In int4, a
+block has 128 values, and its byte j holds values j (low half) and j + 64. In int2, a block has 256
+values, and its byte j holds values j, j + 64, j + 128 and j + 192. An int8 block has 256 values.
+
 This module doesn't import torch, so that `precompile.py` can import it cheaply in a child process.
 """
 
@@ -34,6 +38,8 @@ assert ALIGN == 256, "the loops below take two blocks of int4, or one of the oth
 
 @intrinsic
 def _pointer(_: Any, address: Any) -> Any:
+    """Turn an integer address into a pointer, which `carray` can view as an array."""
+
     def convert(context: Any, builder: Any, __: Any, arguments: Any) -> Any:
         return builder.inttoptr(arguments[0], context.get_value_type(types.voidptr))
 
@@ -48,7 +54,7 @@ def _kernel(signature: str) -> Any:
 
 
 @_inline
-def _widened(half: Any) -> Any:
+def _from_bf16(half: Any) -> Any:
     """Convert the bits of a bf16 value to fp32."""
     return u32(u32(half) << u32(16)).view(f32)
 
@@ -63,9 +69,9 @@ def _to_bf16(value: Any) -> Any:
 
 
 @_inline
-def _rounded(value: Any) -> Any:
+def _round_to_bf16(value: Any) -> Any:
     """Round to bf16, and return the result in fp32."""
-    return _widened(_to_bf16(value))
+    return _from_bf16(_to_bf16(value))
 
 
 @_inline
@@ -113,7 +119,7 @@ def _add_chunk(total: Any, files: Any, factors: Any, at: Any) -> None:
         elif file[NUM_BITS] == 16:
             halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                total[j] += _widened(halves[j]) * factor
+                total[j] += _from_bf16(halves[j]) * factor
         else:
             values = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
@@ -125,8 +131,10 @@ def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any
     """Quantize a block into `codes`, replace its values with what they decode to, and return the
     block's scale.
     """
+    # Find the largest absolute value. Without the sign bit, floats sort like their bit patterns,
+    # and the compiler may vectorize a maximum of integers.
     top = i32(0)
-    for j in range(numel):  # as integers, the largest of the bit patterns may be found in any order
+    for j in range(numel):
         top = i32(max(top, i32(f32(values[first + j]).view(i32) & 0x7FFFFFFF)))
     scale = i32(top).view(f32) / f32(largest_code)
     scale = f32(0) if scale < TINY else scale
@@ -141,6 +149,8 @@ def _quantise(values: Any, first: Any, numel: Any, largest_code: Any, codes: Any
 def _four_levels(values: Any, codes: Any) -> Any:
     """Like `_quantise`, for a block of int2. See `codecs._four_levels`."""
     fine_scale = _quantise(values, 0, ALIGN, 127, codes)
+    # Quantize to int8 first, since sums of those codes are exact. Then choose four levels by the
+    # typical magnitude, round to them, and fit the scale by least squares.
     squares, magnitudes, low, high = i32(0), i32(0), i32(0), i32(0)
     for j in range(ALIGN):
         squares, magnitudes = i32(squares + codes[j] * codes[j]), i32(magnitudes + abs(codes[j]))
@@ -160,33 +170,33 @@ def _four_levels(values: Any, codes: Any) -> Any:
 
 
 @_inline
-def _encode_chunk(values: Any, file: Any, at: Any, wide: Any) -> None:
+def _encode_chunk(values: Any, file: Any, at: Any, unpacked: Any) -> None:
     """Encode `ALIGN` values into a file at position `at`, and replace them with what they decode
-    to. `wide` is scratch space for the unpacked codes.
+    to. `unpacked` is scratch space for the unpacked codes.
     """
     if file[NUM_BITS] == 4:
         scales, codes = _blocks(file, at)
         for block in range(2):
-            scales[block] = _quantise(values, 128 * block, 128, 7, wide)
+            scales[block] = _quantise(values, 128 * block, 128, 7, unpacked)
             for j in range(64):
-                low, high = wide[128 * block + j], wide[128 * block + 64 + j]
+                low, high = unpacked[128 * block + j], unpacked[128 * block + 64 + j]
                 codes[64 * block + j] = (low & 15) | (high << 4)
     elif file[NUM_BITS] == 2:
         scales, codes = _blocks(file, at)
-        scales[0] = _four_levels(values, wide)
+        scales[0] = _four_levels(values, unpacked)
         for j in range(64):
-            first, second, third = wide[j] & 3, wide[64 + j] & 3, wide[128 + j] & 3
-            codes[j] = first | (second << 2) | (third << 4) | (wide[192 + j] << 6)
+            first, second, third = unpacked[j] & 3, unpacked[64 + j] & 3, unpacked[128 + j] & 3
+            codes[j] = first | (second << 2) | (third << 4) | (unpacked[192 + j] << 6)
     elif file[NUM_BITS] == 8:
         scales, codes = _blocks(file, at)
-        scales[0] = _quantise(values, 0, ALIGN, 127, wide)
+        scales[0] = _quantise(values, 0, ALIGN, 127, unpacked)
         for j in range(ALIGN):
-            codes[j] = wide[j]
+            codes[j] = unpacked[j]
     elif file[NUM_BITS] == 16:
         halves = carray(_pointer(file[ADDRESS] + 2 * at), ALIGN, np.uint16)
         for j in range(ALIGN):
             halves[j] = BF16_NAN if np.isnan(values[j]) else _to_bf16(values[j])
-            values[j] = _widened(halves[j])
+            values[j] = _from_bf16(halves[j])
     else:
         exact = carray(_pointer(file[ADDRESS] + 4 * at), ALIGN, f32)
         for j in range(ALIGN):
@@ -225,18 +235,18 @@ def add(out: Any, files: Any, factors: Any, start: int) -> None:
 @_kernel("void(int64[::1], float32[::1], int64[::1], int64)")
 def cut(model: Any, published: Any, out: Any, start: int) -> None:
     """Encode `model - published` into the file `out`. See `Kernels.cut_`."""
-    work, wide = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
+    work, unpacked = np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(0, len(published), ALIGN):
         old = carray(_pointer(published.ctypes.data + 4 * at), ALIGN, f32)
         if model[NUM_BITS] == 16:
             halves = carray(_pointer(model[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                work[j] = _rounded(_widened(halves[j]) - _rounded(old[j]))
+                work[j] = _round_to_bf16(_from_bf16(halves[j]) - _round_to_bf16(old[j]))
         else:
             exact = carray(_pointer(model[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
                 work[j] = exact[j] - old[j]
-        _encode_chunk(work, out, start + at, wide)
+        _encode_chunk(work, out, start + at, unpacked)
 
 
 @_kernel("void(int64[::1], float32[::1], int64[:, ::1], float32[::1], int64, float32[::1])")
@@ -255,7 +265,7 @@ def install(out: Any, base: Any, files: Any, factors: Any, start: int, published
         if out[NUM_BITS] == 16:
             halves = carray(_pointer(out[ADDRESS] + 2 * at), ALIGN, np.uint16)
             for j in range(ALIGN):
-                halves[j] = _to_bf16(_rounded(work[j]) - _rounded(old[j]))
+                halves[j] = _to_bf16(_round_to_bf16(work[j]) - _round_to_bf16(old[j]))
         else:
             exact = carray(_pointer(out[ADDRESS] + 4 * at), ALIGN, f32)
             for j in range(ALIGN):
@@ -266,16 +276,22 @@ def install(out: Any, base: Any, files: Any, factors: Any, start: int, published
 def step(
     momentum: Any, files: Any, factors: Any, rates: Any, out: Any, start: int, stop: int
 ) -> None:
-    """Take the outer optimizer's step, and encode the increment into `out`. See `Kernels.step_`."""
+    """Take the outer optimizer's step, and encode the increment into `out`.
+
+    With D the weighted sum of the files (see `kernels.Rates`):
+
+        increment = encode(now * D + applied * momentum)
+        momentum  = ever * D + momentum - decode(increment)
+    """
     now, applied, ever = rates[0], rates[1], rates[2]
-    work, due, wide = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
+    work, pending, unpacked = np.empty(ALIGN, f32), np.empty(ALIGN, f32), np.empty(ALIGN, i32)
     for at in range(start, stop, ALIGN):
         state = carray(_pointer(momentum.ctypes.data + 2 * at), ALIGN, np.uint16)
         work[:] = 0
         _add_chunk(work, files, factors, at)
         for j in range(ALIGN):
-            old = _widened(state[j])
-            work[j], due[j] = work[j] * now + old * applied, work[j] * ever + old
-        _encode_chunk(work, out, at, wide)
+            old = _from_bf16(state[j])
+            work[j], pending[j] = work[j] * now + old * applied, work[j] * ever + old
+        _encode_chunk(work, out, at, unpacked)  # `work` now holds the decoded increment
         for j in range(ALIGN):
-            state[j] = _to_bf16(due[j] - work[j])
+            state[j] = _to_bf16(pending[j] - work[j])

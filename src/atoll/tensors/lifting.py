@@ -43,40 +43,43 @@ Map = Callable[[Callable[[Tensor], Tensor], Sequence[Tensor]], Iterable[Tensor]]
 
 @torch.no_grad()
 def lifted(matrix: Tensor, map_strips: Map = map) -> Tensor:
-    """Return the matrix with its singular values s evened out to their energy-weighted mean, sum(s
-    ** 3) / sum(s ** 2).
+    """Return the matrix with its singular values s evened out to their energy-weighted mean,
+    sum(s ** 3) / sum(s ** 2).
 
     The leading singular values are set to that level, and the others reach it on average.
     """
     num_rows, num_columns = matrix.shape
     if num_rows > num_columns:
         return lifted(matrix.T, map_strips).T
-    count = max(1, num_rows // ONE_IN)
+    num_leading = max(1, num_rows // ONE_IN)
     largest = max(abs(float(bound)) for bound in matrix.aminmax())
     if largest == 0:
         return matrix
     # Scale by a power of two, which is exact, so that no product can overflow.
     unit = 2.0 ** max(-100, frexp(largest)[1] - 1)
-    dtype, matrix = matrix.dtype, matrix.float() / unit
+    dtype = matrix.dtype
+    matrix = matrix.float() / unit
 
-    # The leading directions, and how strong the matrix is in each.
-    sample = matrix[torch.arange(count) * num_rows // count]
+    # A truncated SVD. `basis` spans the leading left singular vectors, and `leading` is the matrix
+    # projected onto it. Those vectors are then `basis @ axes`, with singular values `strengths`.
+    sample = matrix[torch.arange(num_leading) * num_rows // num_leading]
     spanned = torch.cat([*map_strips(lambda rows: rows @ sample.T, torch.split(matrix, STRIP))])
-    basis = torch.linalg.qr(spanned).Q  # [num_rows, count]
+    basis = torch.linalg.qr(spanned).Q  # [num_rows, num_leading]
     strips = torch.split(matrix, STRIP, dim=1)
-    leading = [*map_strips(lambda strip: basis.T @ strip, strips)]  # [count, STRIP] each
+    leading = [*map_strips(lambda strip: basis.T @ strip, strips)]  # [num_leading, STRIP] each
     squares, axes = torch.linalg.eigh(sum(map_strips(lambda part: part @ part.T, leading)))
     strengths = squares.clamp(min=0).sqrt()
 
     # Of the other directions, only the root mean square is known: `typical`.
     all_squares = float(torch.linalg.vector_norm(matrix, dim=1).square().sum())
     floor = WEAKEST * (all_squares / num_rows) ** 0.5
-    num_left = num_rows - count
-    typical = (max(0.0, all_squares - float(squares.sum())) / max(1, num_left)) ** 0.5
-    cubes = float(strengths.pow(3).sum()) + num_left * typical**3
-    level = cubes / (float(strengths.square().sum()) + num_left * typical**2)
+    num_rest = num_rows - num_leading
+    typical = (max(0.0, all_squares - float(squares.sum())) / max(1, num_rest)) ** 0.5
+    cubes = float(strengths.pow(3).sum()) + num_rest * typical**3
+    level = cubes / (float(strengths.square().sum()) + num_rest * typical**2)
 
-    # Scale the whole matrix by the gain for the rest, and correct the leading directions.
+    # Scale the whole matrix by the gain for the rest, and correct the leading directions:
+    # result = rest_gain * (matrix + inner @ leading). The strips are views of `matrix`.
     rest_gain = level / typical if typical > floor else 1.0
     gains = torch.where(strengths > floor, level / strengths, 1.0)
     inner = basis @ (axes * (gains / rest_gain - 1) @ axes.T)

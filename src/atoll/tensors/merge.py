@@ -77,6 +77,7 @@ def measure_tile(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
     at least one of the norms is infinite.
     """
     if file.codec in LARGEST_CODE:
+        # A block's squared norm is its squared scale times the sum of its squared integer codes.
         # In numpy, because every call of torch makes a busy merger switch threads.
         numel = BLOCK_NUMEL[file.codec]
         scales = np.frombuffer(file.body, np.float32, tile.size // numel, HEADER_BYTES)
@@ -86,15 +87,18 @@ def measure_tile(kernels: Kernels, tile: Tile, file: TileFile) -> Measured:
         else:  # a value would overflow, or a scale is NaN
             blocks = np.full(len(scales), inf)
     else:
-        numel, rows = ALIGN, file.arrays[0].view(-1, ALIGN)
+        numel = ALIGN
+        rows = file.arrays[0].view(-1, ALIGN)
         norms = torch.linalg.vector_norm(rows, dim=1, dtype=torch.float32)
         blocks = norms.nan_to_num_(inf, inf).double().square_().numpy()
+    # `blocks` has the squared norm of every `numel` values. Add them up for each span.
     sums = np.add.reduceat(blocks, [span.at // numel for span in tile.spans])
     return Measured(file, tuple(sums.tolist()))
 
 
 def peak(file: TileFile) -> float:
     """The largest absolute value in a file, or a little more."""
+    # The first array holds the values or, in an integer codec, the blocks' scales.
     return float(file.arrays[0].abs().max()) * (LARGEST_CODE.get(file.codec, 0) + 1)
 
 
@@ -137,13 +141,15 @@ class MergedTiles:
         pseudo_gradients: Sequence[TiledPseudoGradient],
         map_strips: Map = map,
     ):
-        self._kernels, self._tiles = kernels, tiles
+        self._kernels = kernels
+        self._tiles = tiles
         self._pseudo_gradients = [each for each in pseudo_gradients if each.coefficient]
         self._factors: dict[Piece, list[float]] = {}
         """With `rda`: the factors that replace the coefficients, for each tensor."""
         self._lifted_tiles: list[TileFile] = []
         """With `lifted`: the result for each tile."""
         self._spans: dict[Piece, list[_PlacedSpan]] = {}
+        """Where the values of each piece (a tensor's rows in this fragment) are in the tiles."""
         for index, tile in enumerate(tiles):
             for number, span in enumerate(tile.spans):
                 self._spans.setdefault(span.piece, []).append(_PlacedSpan(index, number, span))
@@ -159,15 +165,18 @@ class MergedTiles:
         """Update `momentum` for the tile with this index, and return its increment. Raises
         MergeError, after which `momentum` is useless.
         """
-        tile, rates = self._tiles[index], Rates.of(outer)
+        tile = self._tiles[index]
+        rates = Rates.of(outer)
         out = TileFile.empty(codec, tile.size)
-        if self._factors:
+        if self._factors:  # `rda`: each tensor has its own factors
             for span in tile.spans:
                 terms = self._terms(index, self._factors.get(span.piece))
                 self._kernels.step_(momentum, terms, rates, out, range(span.at, span.end))
-        else:
-            terms = [(self._lifted_tiles[index], 1.0)] if self._lifted_tiles else self._terms(index)
+        elif self._lifted_tiles:  # `lifted`: the tile is merged already
+            terms = [(self._lifted_tiles[index], 1.0)]
             self._kernels.step_(momentum, terms, rates, out, range(tile.size))
+        else:  # the mean, which the kernel computes on the way
+            self._kernels.step_(momentum, self._terms(index), rates, out, range(tile.size))
         found = measure_tile(self._kernels, tile, out)
         if not fsum(found.squares) < MAX_SQUARES:  # not `>=`, which would let a NaN pass
             raise MergeError("the merged work has huge, infinite or NaN values")
@@ -203,7 +212,11 @@ class MergedTiles:
         Guests keep their coefficient. Otherwise a guest could turn a tensor's direction with
         changes too small for `trust.py` to notice.
         """
-        spans, length, factors = self._spans[piece], 0.0, []
+        # `factors` turns each pseudo-gradient into its weighted unit vector. `length` is the
+        # weighted sum of their norms, which the result should have.
+        spans = self._spans[piece]
+        length = 0.0
+        factors = []
         for pseudo_gradient in self._pseudo_gradients:
             norm = self._norm(pseudo_gradient, piece)
             if norm > 1e-30 and not pseudo_gradient.is_guest:
@@ -211,7 +224,7 @@ class MergedTiles:
                 length += pseudo_gradient.coefficient * norm
             else:
                 factors.append(0.0)
-        squares = 0.0
+        squares = 0.0  # the squared norm of the sum of those unit vectors
         for index, _, span in spans:
             terms = self._terms(index, factors)
             for start, stop in chunk_bounds(span.end - span.at):

@@ -52,7 +52,8 @@ def partition(tensors: Sequence[TensorSpec], num_fragments: int) -> tuple[Fragme
         )
     fragments = []
     for parts in _balanced(tensors, num_fragments):
-        pieces, offset = [], 0
+        pieces = []
+        offset = 0
         for part in sorted(parts):
             spec = tensors[part.tensor_index]
             piece = Piece(
@@ -74,6 +75,9 @@ def partition(tensors: Sequence[TensorSpec], num_fragments: int) -> tuple[Fragme
 def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
     """Try packings with ever smaller pieces, and return the first that is balanced. If none is,
     return the packing whose largest bin is smallest.
+
+    A packing is balanced if no bin exceeds 4/3 of the mean, or of a single row if that is larger. A
+    packing with an empty bin is useless, so the pieces keep shrinking until every bin has one.
     """
     mean_numel = sum(spec.numel for spec in tensors) / num_fragments
     target_numel = max(mean_numel, *(spec.row_numel for spec in tensors)) * 4 / 3
@@ -83,12 +87,13 @@ def _balanced(tensors: Sequence[TensorSpec], num_fragments: int) -> Bins:
         while True:
             limit_numel = mean_numel / refinement
             bins = _pack(tensors, num_fragments, embedding_bins, limit_numel)
-            is_full = all(bins)
-            if is_full and _largest_numel(bins) <= target_numel:
+            fills_all_bins = all(bins)
+            if fills_all_bins and _largest_numel(bins) <= target_numel:
                 return bins
-            if is_full:
+            if fills_all_bins:
                 attempts.append(bins)
-            if limit_numel < 1 or (is_full and refinement >= MAX_REFINEMENT):
+            are_single_rows = limit_numel < 1
+            if are_single_rows or (fills_all_bins and refinement >= MAX_REFINEMENT):
                 break
             refinement *= 2
     assert attempts, "single rows always fill all bins"
@@ -105,6 +110,7 @@ def _embedding_bin_counts(tensors: Sequence[TensorSpec], num_fragments: int) -> 
     numel = sum(spec.numel for spec in tensors)
     if num_fragments < 2 or embedding_numel in (0, numel):
         return [0]
+    # Their proportional share of the bins, rounded down or up.
     share = embedding_numel * num_fragments // numel
     counts = {max(1, share), share + 1}
     smallest_bins_first = sorted(

@@ -88,8 +88,10 @@ class Published(Version):
         """
         numel = sum(span.numel for tile in tiles for span in tile.spans)
         flat = torch.empty(numel, dtype=torch.float32, device="cpu")
-        total = 0
+        checksum_sum = 0
         for tile, (full, increments) in zip(tiles, update.tiles, strict=True):
+            # A tile is a chunk of the fragment. Compute its values in its own padded layout, and
+            # then move them to their positions in `flat`.
             values = packed(tile, flat, is_blank=True)
             if full is not None:
                 values.copy_(full.values())
@@ -98,8 +100,8 @@ class Published(Version):
                 values.copy_(packed(tile, base.values))
             add_(values, [(increment, 1.0) for increment in increments])
             unpack_(tile, values, flat)
-            total += checksum(tile, values)
+            checksum_sum += checksum(tile, values)
         # Copy the checksums, because the caller may reject this version and keep `base`.
         found = cls(update.version, update.digest, flat, checksums=dict(update.checksums))
-        found.note_checksum(total)
+        found.note_checksum(checksum_sum)
         return found

@@ -60,7 +60,9 @@ def num_buffers(buffer_bytes: int, num_held: int) -> int:
     model's values. The budget is one byte per value. Fragments aren't exactly equal, so it rounds
     up a little.
     """
-    return min(MAX_BUFFERS, max(1, int(max(num_held, LITTLE_BYTES) / max(1, buffer_bytes) + 0.05)))
+    budget_bytes = max(num_held, LITTLE_BYTES)
+    num_fitting = int(budget_bytes / max(1, buffer_bytes) + 0.05)
+    return min(MAX_BUFFERS, max(1, num_fitting))
 
 
 class Needs(NamedTuple):
@@ -92,10 +94,20 @@ def process_needs(
     values on its device, which under DDP are more than it owns.
     """
     buffers = num_buffers(buffer_bytes, num_held)
-    spare_bytes = buffer_bytes if buffers < MAX_BUFFERS else 0  # see `ModelAccess.allocate`
-    shard_bytes = encoded_bytes("fp32", num_owned)
+    # With fewer than `MAX_BUFFERS` on the device, there is one more buffer on the host. See
+    # `ModelAccess.allocate`.
+    spare_bytes = buffer_bytes if buffers < MAX_BUFFERS else 0
+    shard_bytes = encoded_bytes("fp32", num_owned)  # the process's share of the merged model
     host = shard_bytes + own_bytes + round(IN_TRANSIT * encoded_bytes(codec, num_owned))
     if not has_gpu:
-        return Needs(host + buffers * buffer_bytes + spare_bytes, 0, own_bytes, 0, shard_bytes)
-    pinned = 1 << (spare_bytes - 1).bit_length() if spare_bytes else 0  # as torch rounds it
-    return Needs(host + pinned, pinned, own_bytes, buffers * buffer_bytes, shard_bytes)
+        host += buffers * buffer_bytes + spare_bytes
+        return Needs(host=host, pinned=0, set_aside=own_bytes, device=0, disk=shard_bytes)
+    # torch rounds pinned memory up to a power of two.
+    pinned = 1 << (spare_bytes - 1).bit_length() if spare_bytes else 0
+    return Needs(
+        host=host + pinned,
+        pinned=pinned,
+        set_aside=own_bytes,
+        device=buffers * buffer_bytes,
+        disk=shard_bytes,
+    )

@@ -141,13 +141,15 @@ def _groups_of(pieces: Sequence[Piece], tile_numel: int) -> list[list[list[TileS
     for piece in pieces:
         if piece.numel > tile_numel:
             tiles = [[span] for span in _split(piece, tile_numel)]
-            if piece.kind == "embedding" or piece.is_buffer:  # no rule needs these in one place
+            if piece.kind == "embedding" or piece.is_buffer:
+                # No merge rule needs all of these at once, so each tile may go to another merger.
                 groups += [[tile] for tile in tiles]
             else:
                 groups.append(tiles)
         elif shared and shared[-1].end + piece.numel <= tile_numel:
             shared.append(TileSpan(piece, piece.offset, piece.numel, at=shared[-1].end))
         else:
+            # Begin a new tile. It is already in `groups` when later small pieces are appended.
             shared = [TileSpan(piece, piece.offset, piece.numel)]
             groups.append([shared])
     return groups

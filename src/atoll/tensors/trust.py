@@ -18,8 +18,8 @@ It applies these rules in order:
    least half the usual agreement. Otherwise it only gets the usual weight.
 5. A pseudo-gradient that is stronger than usual is scaled down, unless one of these explains it:
    - It agrees with the others. Say that the usual strength is 1. Noise of strength 9 is then
-     scaled down to 1. But that of a learner that is 20 times as fast, with strength 8 and a
-     cosine of 0.4, counts in full.
+     scaled down to 1. But work with strength 8 and a cosine of 0.4, from a learner that is 20
+     times as fast, counts in full.
    - That strength is usual in the model as a whole. The embeddings of rare tokens hardly change,
      until a learner encounters one of those tokens.
    - Its learner changes other fragments less than usual. A site with Greek texts changes the
@@ -167,7 +167,7 @@ class _PastMerge(NamedTuple):
 
     numel: int
     usual: float
-    sizes: dict[str, float]
+    norms: dict[str, float]
 
 
 class WorkHistory:
@@ -187,10 +187,10 @@ class WorkHistory:
             del self._agreements[next(iter(self._agreements))]
         return fsum(recent) / len(recent)
 
-    def keep(self, fragment: int, numel: int, usual: float, sizes: dict[str, float]) -> None:
+    def keep(self, fragment: int, numel: int, usual: float, norms: dict[str, float]) -> None:
         """Remember a merge's usual strength, and each learner's strength after capping."""
         if usual < ABSURD:  # a new dict, because other merges may be reading this one
-            self._merges = {**self._merges, fragment: _PastMerge(numel, usual, sizes)}
+            self._merges = {**self._merges, fragment: _PastMerge(numel, usual, norms)}
 
     def typical(self, numel: int) -> float:
         """The usual strength in the whole model, for a fragment of this size."""
@@ -202,7 +202,7 @@ class WorkHistory:
     def shortfall(self, learner: str, fragment: int) -> float:
         """How much less than usual a learner changed the other fragments, as a sum of squares."""
         others = [merge for number, merge in self._merges.items() if number != fragment]
-        shortfall = fsum(usual**2 - sizes.get(learner, usual) ** 2 for _, usual, sizes in others)
+        shortfall = fsum(usual**2 - norms.get(learner, usual) ** 2 for _, usual, norms in others)
         return max(0.0, shortfall)
 
 
@@ -217,7 +217,7 @@ def judge(
     """Decide how much of each pseudo-gradient to merge, and note this merge in `history`. `outer`
     has the settings for this version.
     """
-    rows = {claim.name: row for row, claim in enumerate(claims)}
+    rows = {claim.name: row for row, claim in enumerate(claims)}  # each claim's index in `sums`
     trusted = [claim for claim in claims if not claim.is_guest]
     kept, outliers = _judge_trusted(fragment, numel, trusted, rows, sums, history, outer)
     kept_weight = fsum(claim.weight for claim in kept)
@@ -227,31 +227,15 @@ def judge(
     divisor = max(1.0, fsum(coefficients))  # they are a mean, so they never add up to more than 1
     buffers = tuple(coefficient / divisor for coefficient in coefficients)
 
-    all_weight = fsum(claim.weight for claim in claims)
-    guest_strength = 0.0  # what the guests add, as a share of the trusted work's strength
-    guests = [claim for claim in claims if claim.is_guest]
-    # If the trusted learners changed nothing, there is nothing to compare with.
-    trusted_shares = {
-        row: share for row, share in trusted_shares.items() if share * sums.squares[row]
-    }
-    if guests and trusted_shares:
-        reference = _TrustedReference(
-            trusted_shares, sums, [FIDELITY[claim.coding] for claim in claims]
-        )
-        for guest in guests:
-            row = rows[guest.name]
-            agreement = reference.agreement(row)
-            recent = history.record_agreement(guest.learner, agreement)
-            if recent < MIN_AGREEMENT:
-                outliers += (guest.name,)
-            elif agreement > 0:
-                share = guest.weight / all_weight * min(1.0, agreement, recent)
-                strength = sqrt(sums.squares[row]) / reference.strength
-                peak = sums.peaks[row] / (PEAK_ROOM * reference.peak)
-                coefficients[row] = share * min(guest.scale, 1 / max(strength, peak))
-                guest_strength += coefficients[row] * strength
-    for row in trusted_shares:
-        coefficients[row] *= 1 - guest_strength
+    # Guests are compared with the trusted work that changed something. Without any, they get 0.
+    nonzero = {row: share for row, share in trusted_shares.items() if share * sums.squares[row]}
+    if nonzero and len(trusted) < len(claims):
+        guests = _judge_guests(claims, rows, nonzero, sums, history)
+        outliers += guests.outliers
+        for row, coefficient in guests.coefficients.items():
+            coefficients[row] = coefficient
+        for row in nonzero:  # make room for what the guests add
+            coefficients[row] *= 1 - guests.strength
     cosines = _cosines([claim for claim in kept if claim.name not in outliers], rows, sums)
     return Verdict(tuple(coefficients), buffers, outliers, cosines)
 
@@ -271,13 +255,52 @@ def _cosines(
     return tuple(zip(found, _agreements(products, strengths, min(strengths)), strict=True))
 
 
+class _GuestVerdict(NamedTuple):
+    coefficients: dict[int, float]
+    """The coefficient of each guest's work that is merged, by its index in `Sums`."""
+    strength: float
+    """What the guests add together, as a share of the trusted work's strength."""
+    outliers: tuple[str, ...]
+
+
+def _judge_guests(
+    claims: Sequence[Claim],
+    rows: dict[str, int],
+    trusted_shares: dict[int, float],
+    sums: Sums,
+    history: WorkHistory,
+) -> _GuestVerdict:
+    """Apply the module docstring's rules for guests. `claims` includes the trusted learners'."""
+    fidelities = [FIDELITY[claim.coding] for claim in claims]
+    reference = _TrustedReference(trusted_shares, sums, fidelities)
+    all_weight = fsum(claim.weight for claim in claims)
+    coefficients: dict[int, float] = {}
+    added_strength = 0.0
+    outliers: tuple[str, ...] = ()
+    for guest in (claim for claim in claims if claim.is_guest):
+        row = rows[guest.name]
+        agreement = reference.agreement(row)
+        recent = history.record_agreement(guest.learner, agreement)
+        if recent < MIN_AGREEMENT:
+            outliers += (guest.name,)
+        elif agreement > 0:  # otherwise it is left out, but one bad merge isn't held against it
+            share = guest.weight / all_weight * min(1.0, agreement, recent)
+            # Both are relative to what a guest is allowed: above 1, its work is scaled down.
+            strength = sqrt(sums.squares[row]) / reference.strength
+            peak = sums.peaks[row] / (PEAK_ROOM * reference.peak)
+            coefficients[row] = share * min(guest.scale, 1 / max(strength, peak))
+            added_strength += coefficients[row] * strength
+    return _GuestVerdict(coefficients, added_strength, outliers)
+
+
 class _TrustedReference:
     """The trusted work of a merge, with which guests are compared. `shares` maps each trusted
     pseudo-gradient's index (`row`) in `sums` to its coefficient.
     """
 
     def __init__(self, shares: dict[int, float], sums: Sums, fidelities: Sequence[float]) -> None:
-        self._shares, self._sums = shares, sums
+        self._shares = shares
+        self._sums = sums
         pairs = zip(sums.squares, fidelities, strict=True)
         self._norms = [sqrt(squares) * fidelity for squares, fidelity in pairs]
         """The strength of each pseudo-gradient, without its rounding errors."""
@@ -285,6 +308,7 @@ class _TrustedReference:
         self.peak = fsum(share * sums.peaks[row] for row, share in shares.items())
         among = [share * self._cosine(row) for row, share in shares.items() if len(shares) > 1]
         self._expected = max(NOISE, fsum(among) / fsum(shares.values())) if among else ALIKE
+        """How well the trusted learners agree with each other."""
 
     def agreement(self, row: int) -> float:
         """The agreement of the work at index `row` with the trusted learners, relative to their
@@ -315,31 +339,26 @@ def _judge_trusted(
     """
     if not claims:
         return [], ()
+    # `typical` is the usual strength in the whole model, and `usual` is this merge's.
     typical = history.typical(numel)
-    sizes = {claim.learner: sums.squares[rows[claim.name]] ** 0.5 for claim in claims}
-    outliers = _far_too_strong(claims, sizes, sums, typical)  # rule 1
+    norms = {claim.learner: sums.squares[rows[claim.name]] ** 0.5 for claim in claims}
+    outliers = _far_too_strong(claims, norms, sums, typical)  # rule 1
     kept = [claim for claim in claims if claim.name not in outliers]
     if not kept:
-        # All work broke rule 1. Merge the first anyway, scaled to the strength of earlier merges.
-        # Noise then cancels out over many merges, while real work adds up. Momentum amplifies it by
-        # at most 1 / (1 - momentum), so it can't grow.
-        before = (1 - outer.momentum) * sums.momentum_squares**0.5
-        scale = before / sizes[claims[0].learner]
-        scaled = [replace(claims[0], scale=scale)] if scale else []
-        return scaled, outliers
+        return _scaled_to_earlier_merges(claims[0], norms[claims[0].learner], sums, outer), outliers
 
     usual_weight = median_low([claim.weight for claim in kept])
-    sizes = {claim.learner: sizes[claim.learner] for claim in kept}
+    norms = {claim.learner: norms[claim.learner] for claim in kept}
 
     # Rule 2. Idle work is only suspicious if it claims many tokens.
-    least = IDLE * median_high(sizes.values())  # with two, use the stronger
-    idle = [claim for claim in kept if sizes[claim.learner] < least]
+    least = IDLE * median_high(norms.values())  # with two, use the stronger
+    idle = [claim for claim in kept if norms[claim.learner] < least]
     outliers += tuple(claim.name for claim in idle if claim.weight > HEAVY_WEIGHT * usual_weight)
     kept = [claim for claim in kept if claim not in idle]
-    strengths = [sizes[claim.learner] for claim in kept]
+    strengths = [norms[claim.learner] for claim in kept]
     usual = median_low(strengths)
-    if not (usual or typical):
-        history.keep(fragment, numel, usual, sizes)
+    if not (usual or typical):  # there is no usual strength yet to compare with
+        history.keep(fragment, numel, usual, norms)
         return kept, outliers
 
     are_enough = len(kept) >= MIN_LEARNERS
@@ -349,37 +368,64 @@ def _judge_trusted(
             [sums.products[rows[one.name]][rows[other.name]] for other in kept] for one in kept
         ]
         agreements = _agreements(products, strengths, usual)
-    usual_agreement, accepted = median_low(agreements), []
+    usual_agreement = median_low(agreements)
     noise = NOISE * median_low([FIDELITY[claim.coding] for claim in kept]) ** 2
-    for claim, size, agreement in zip(kept, strengths, agreements, strict=True):
-        is_against = usual_agreement > noise and agreement < -AGAINST * usual_agreement
+    can_judge_direction = usual_agreement > noise
+    accepted = []
+    for claim, norm, agreement in zip(kept, strengths, agreements, strict=True):
+        is_against = can_judge_direction and agreement < -AGAINST * usual_agreement
         if is_against and not claim.has_share:  # rule 3
             outliers += (claim.name,)
             continue
         is_heavy = claim.weight > HEAVY_WEIGHT * usual_weight
-        if usual_agreement > noise and is_heavy and agreement < usual_agreement / 2:  # rule 4
+        if can_judge_direction and is_heavy and agreement < usual_agreement / 2:  # rule 4
             outliers += (claim.name,)
             claim = replace(claim, weight=usual_weight)
-        earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else size  # rule 5
+        # Rule 5. The limit is the largest strength that any of its three reasons explains. With too
+        # few learners to measure agreement, any strength counts as earned.
+        earned = usual * (1 + ROOM * max(0.0, agreement)) if are_enough else norm
         shortfall = history.shortfall(claim.learner, fragment)
         limit = max((max(usual, typical) ** 2 + shortfall) ** 0.5, earned)
-        sizes[claim.learner] = min(size, limit)
-        strength = size * min(1.0, claim.scale) if claim.has_share else size
-        scale = claim.scale * limit / strength if strength > limit else claim.scale
-        accepted.append(replace(claim, scale=scale))
-    history.keep(fragment, numel, usual, sizes)
+        norms[claim.learner] = min(norm, limit)
+        accepted.append(_capped(claim, norm, limit))
+    history.keep(fragment, numel, usual, norms)
     return accepted, outliers
+
+
+def _capped(claim: Claim, norm: float, limit: float) -> Claim:
+    """A copy of a claim whose scale reduces its strength (`norm`) to `limit`, if it is stronger."""
+    # With non-IID data, the core may have scaled the work down already.
+    strength = norm * min(1.0, claim.scale) if claim.has_share else norm
+    scale = claim.scale * limit / strength if strength > limit else claim.scale
+    return replace(claim, scale=scale)
+
+
+def _scaled_to_earlier_merges(
+    claim: Claim, norm: float, sums: Sums, outer: OuterSettings
+) -> list[Claim]:
+    """What to merge if all work broke rule 1: one claim, scaled to the strength of earlier merges.
+    The result is empty if those changed nothing.
+
+    Noise then cancels out over many merges, while real work adds up. Momentum amplifies it by at
+    most 1 / (1 - momentum), so it can't grow.
+    """
+    before = (1 - outer.momentum) * sums.momentum_squares**0.5
+    scale = before / norm
+    return [replace(claim, scale=scale)] if scale else []
 
 
 def _agreements(products: list[list[float]], strengths: list[float], usual: float) -> list[float]:
     """The cosine between each pseudo-gradient and the sum of the others, after those that are too
     strong were scaled down.
     """
-    scales = [min(1.0, usual / size) if size else 0.0 for size in strengths]
+    scales = [min(1.0, usual / norm) if norm else 0.0 for norm in strengths]
+    # With x the scaled vectors and S their sum: `with_all` is x·S, `whole` is S·S, `own` is x·x,
+    # and `others` is (S - x)·(S - x).
     with_all = [
         scale * fsum(map(mul, row, scales)) for scale, row in zip(scales, products, strict=True)
     ]
-    whole, cosines = fsum(with_all), []
+    whole = fsum(with_all)
+    cosines = []
     for row, scale in enumerate(scales):
         own = scale**2 * products[row][row]
         others = whole - 2 * with_all[row] + own
@@ -388,15 +434,16 @@ def _agreements(products: list[list[float]], strengths: list[float], usual: floa
 
 
 def _far_too_strong(
-    claims: Sequence[Claim], sizes: dict[str, float], sums: Sums, typical: float
+    claims: Sequence[Claim], norms: dict[str, float], sums: Sums, typical: float
 ) -> tuple[str, ...]:
     """Pseudo-gradients that break rule 1: they are much stronger than the others and than earlier
     merges, and are also large relative to the parameters.
     """
-    per_round = {claim.name: sizes[claim.learner] / max(1.0, claim.rounds) for claim in claims}
+    per_round = {claim.name: norms[claim.learner] / max(1.0, claim.rounds) for claim in claims}
     usual = max(typical, median_low(per_round.values()) if len(per_round) > 1 else 0.0)
-    of_momentum, least = sums.momentum_squares**0.5, USUAL_SHARE * sums.parameter_squares**0.5
+    of_momentum = sums.momentum_squares**0.5
+    least = USUAL_SHARE * sums.parameter_squares**0.5
     if not usual and not of_momentum:
         return ()  # the first merge: there is nothing to compare with
     limit = min(OUTLIER * max(usual, of_momentum, least), ABSURD)
-    return tuple(name for name, size in per_round.items() if size > limit)
+    return tuple(name for name, norm in per_round.items() if norm > limit)

@@ -50,7 +50,8 @@ from atoll.learner.learner import Learner
 from atoll.learner.run_terms import FirstContact
 from atoll.learner.site_options import SiteOptions
 from atoll.syncer import allowance
-from atoll.syncer.api import handlers, mailbox
+from atoll.syncer.api import handlers, mailbox, mailbox_sender
+from atoll.syncer.api.mailbox_context import SMALL_BYTES
 from atoll.tensors.describe import tensors_of
 from syncer.client import ROOT, RUN, SECRET, serving, settings_of, until
 
@@ -66,7 +67,7 @@ def prepared(tmp_path: Path) -> None:
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The real pauses save money in a bucket. Here they would only take time."""
     monkeypatch.setattr(conversation, "GAP_S", 0.05)
-    monkeypatch.setattr(mailbox, "RETRY_S", 0.05)
+    monkeypatch.setattr(mailbox_sender, "RETRY_S", 0.05)
     monkeypatch.setattr(FolderBlobs, "poll_s", 0.02)
 
 
@@ -353,7 +354,7 @@ def test_slow_commands_do_not_block_others(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_large_tokenizer_travels_both_ways(tmp_path: Path) -> None:
-    files = ModelFiles({"tokenizer.json": json.dumps({"vocab": 4 * mailbox.SMALL_BYTES * "a"})})
+    files = ModelFiles({"tokenizer.json": json.dumps({"vocab": 4 * SMALL_BYTES * "a"})})
     endpoint = replace(endpoint_of(find_invite(f"{tmp_path}/{RUN}")), learner="site-a")
     with (
         serving(tmp_path, settings_of(), new=True, uses_mailbox=True),
@@ -422,12 +423,12 @@ def test_learner_that_reconnects_while_a_reply_is_being_written_gets_another(
 def test_silent_process_is_forgotten_and_its_replies_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("ALIVE_S", "SWEEP_S"):
-        monkeypatch.setattr(mailbox, name, 0.5)
+    monkeypatch.setattr(mailbox_sender, "ALIVE_S", 0.5)
+    monkeypatch.setattr(mailbox, "SWEEP_S", 0.5)
     blobs, pass_ = FolderBlobs(tmp_path / RUN), issue(SECRET)
     with serving(tmp_path, settings_of(), new=True, uses_mailbox=True):
         reply_to(blobs, pass_, post(blobs, pass_, Letter()))
-        monkeypatch.setattr(mailbox, "SILENT_S", 0.5)  # only now, or we might miss the reply
+        monkeypatch.setattr(mailbox_sender, "SILENT_S", 0.5)  # only now, or we might miss the reply
         until(lambda: not blobs.names(TO), "the sweep")
 
 

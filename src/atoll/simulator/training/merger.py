@@ -32,7 +32,7 @@ from atoll.tensors.merge import (
     MergedTiles,
     MergeError,
     TiledPseudoGradient,
-    measured,
+    measure_tile,
     merged_buffers,
     peak,
     products,
@@ -204,7 +204,9 @@ class FragmentMerger:
             files = [TileFile.of("fp32", packed(tile, flat)) for tile in self.tiles]
         except ValueError as error:
             raise MergeError("a change has infinite or NaN values") from error
-        return [measured(kernels, tile, file) for tile, file in zip(self.tiles, files, strict=True)]
+        return [
+            measure_tile(kernels, tile, file) for tile, file in zip(self.tiles, files, strict=True)
+        ]
 
     def _next_state(
         self,

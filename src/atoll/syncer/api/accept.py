@@ -107,7 +107,9 @@ class MeteredHandler(web.RequestHandler):
     """
 
     quota_bytes = HEAD_BYTES
+    """How many more bytes may be parsed."""
     _held = b""
+    """Bytes that have arrived, but exceed the quota."""
 
     def data_received(self, data: bytes) -> None:
         """Parse what the quota allows, and stop reading if there is more."""
@@ -120,7 +122,9 @@ class MeteredHandler(web.RequestHandler):
             self.transport.pause_reading()
             if len(self._held) > MAX_HELD_BYTES:  # aiohttp kept resuming despite our pauses
                 self.transport.abort()
-        return super().data_received(data) if data else None
+        if data:
+            super().data_received(data)
+        return None
 
     def set_quota(self, num_bytes: int) -> None:
         """Allow this many more bytes to be parsed, and parse any that were held back."""
@@ -165,15 +169,20 @@ class Connections:
     def __init__(self) -> None:
         self._max_new = min(MAX_NEW_IN_ALL, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._unauthenticated: dict[web.RequestHandler, str] = {}
-        """The new connections, each with the address that it comes from."""
+        """The new connections, each with the address that it comes from. A connection is identified
+        by its aiohttp handler (`protocol`), even if it ends up with a merger.
+        """
         self._num_by_host: Counter[str] = Counter()
+        """How many new connections each address has."""
         self._known_hosts: dict[str, None] = {}
         """The addresses that have shown a pass, oldest first."""
         self._handed: dict[int, web.RequestHandler] = {}
         """The new connections that were handed to a merger, by connection number."""
         self._numbers = count(1)
-        self._arriving: set[asyncio.Task[None]] = set()
-        self._served = WeakSet[socket.socket]()
+        self._handshakes: set[asyncio.Task[None]] = set()
+        """The tasks that wait for a connection's first bytes, or for its TLS handshake."""
+        self._http_sockets = WeakSet[socket.socket]()
+        """The connections that the HTTP server has, for `break_off`."""
         self._is_closed = False
         self._throttle = Throttle(LOG_AGAIN_S)
 
@@ -189,7 +198,9 @@ class Connections:
         """
         self._hand_over = hand_over
         self._loop = asyncio.get_running_loop()
-        self._listener, self._tls, self._server = listener, tls, server
+        self._listener = listener
+        self._tls = tls
+        self._server = server
         self._watch()
 
     async def close(self) -> None:
@@ -197,16 +208,16 @@ class Connections:
         self._is_closed = True
         self._loop.remove_reader(self._listener)
         self._listener.close()
-        for task in self._arriving:
+        for task in self._handshakes:
             task.cancel()
-        if self._arriving:
-            await asyncio.wait(self._arriving)
+        if self._handshakes:
+            await asyncio.wait(self._handshakes)
 
     async def break_off(self) -> None:
         """Force the remaining connections to close. TLS waits for a close notification that idle
         clients never send, so they would stay open after the loop has ended.
         """
-        for connection in list(self._served):
+        for connection in list(self._http_sockets):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
         await asyncio.sleep(0.01)  # for the loop to close them
@@ -243,11 +254,11 @@ class Connections:
             connection.close()
             return
         task = start_task(self._serve(connection, protocol), on_crash=log_crash)
-        self._arriving.add(task)
-        task.add_done_callback(partial(self._arrived, connection))
+        self._handshakes.add(task)
+        task.add_done_callback(partial(self._on_handshake_done, connection))
 
-    def _arrived(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
-        self._arriving.discard(task)
+    def _on_handshake_done(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        self._handshakes.discard(task)
         if task.cancelled():  # possibly before the task even started
             connection.close()
 
@@ -263,7 +274,7 @@ class Connections:
             async with asyncio.timeout(HANDSHAKE_S):
                 lane = await self._lane_of(connection)
             if lane is None:
-                self._served.add(connection)
+                self._http_sockets.add(connection)
                 await self._loop.connect_accepted_socket(lambda: protocol, connection, **handshake)
             else:
                 self._handed[number] = protocol
@@ -276,14 +287,15 @@ class Connections:
 
     async def _lane_of(self, connection: socket.socket) -> int | None:
         """Peek at a connection's first message, and return its lane. None if it isn't for tiles."""
-        has_bytes, pause_s = asyncio.Event(), 0.0
+        has_bytes = asyncio.Event()
+        pause_s = 0.0
         self._loop.add_reader(connection.fileno(), has_bytes.set)
         try:
             await has_bytes.wait()
         finally:
             self._loop.remove_reader(connection.fileno())
         while first := connection.recv(PEEK_BYTES, socket.MSG_PEEK):
-            if first[0] == TLS_HANDSHAKE:  # its length is in bytes 3 and 4
+            if first[0] == TLS_HANDSHAKE:  # a 5-byte header, which ends with the record's length
                 found = _LANE_IN_TLS.search(first)
                 is_whole = len(first) >= 5 + int.from_bytes(first[3:5])
             else:
@@ -298,8 +310,18 @@ class Connections:
         raise ConnectionError("it was closed at once")
 
     def try_add(self, protocol: web.RequestHandler, host: str) -> bool:
-        """Whether this address may open another connection. If so, the connection is counted as
-        new.
+        """Count a connection as new. Returns False instead if its address has too many already."""
+        if self._num_by_host[host] >= self._max_new_for(host):
+            return False
+        self._num_by_host[host] += 1
+        self._unauthenticated[protocol] = host
+        return True
+
+    def _max_new_for(self, host: str) -> int:
+        """How many new connections this address may have: its even share of an overall limit.
+
+        Say that 8 addresses have new connections. A stranger among them may have 256 / 8 = 32. An
+        address that has shown a pass gets a share of the much larger `_max_new`, up to `MAX_NEW`.
         """
         num_hosts = len({*self._num_by_host, host})
         limit = self._max_new
@@ -307,14 +329,10 @@ class Connections:
             for_strangers = max(MAX_NEW_FOR_STRANGERS, MIN_NEW_PER_STRANGER * num_hosts)
             limit = min(limit, for_strangers)
         share = limit // num_hosts
-        # Addresses that came earlier still hold larger shares.
+        # The total can reach the limit anyway, since earlier addresses got larger shares.
         if len(self._unauthenticated) >= limit:
             share = min(share, FEW_NEW)
-        if self._num_by_host[host] >= max(1, min(MAX_NEW, share)):
-            return False
-        self._num_by_host[host] += 1
-        self._unauthenticated[protocol] = host
-        return True
+        return max(1, min(MAX_NEW, share))
 
     def _close_if_new(self, protocol: web.RequestHandler, number: int) -> None:
         """Close a connection that hasn't shown a pass in time. Mergers close their own

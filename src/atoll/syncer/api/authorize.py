@@ -11,6 +11,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from typing import cast
 
 from aiohttp import web
@@ -61,14 +62,19 @@ def _response(result: Result) -> web.Response:
 
 
 def _refusal(checks: PassChecks, error: Refusal) -> web.Response:
+    """Count a refusal, and build its response with the headers that HTTP asks for."""
     response = _response(checks.refused(error))
     if error.retry_s > 0:
         response.headers["Retry-After"] = str(error.retry_s)
-    if error.status == 401:
+    if error.status == HTTPStatus.UNAUTHORIZED:
         response.headers["WWW-Authenticate"] = "Bearer"
-    if error.status in (401, 403, 429):
+    if error.status in (
+        HTTPStatus.UNAUTHORIZED,
+        HTTPStatus.FORBIDDEN,
+        HTTPStatus.TOO_MANY_REQUESTS,
+    ):
         response.force_close()
-    if error.status == 426:
+    if error.status == HTTPStatus.UPGRADE_REQUIRED:
         response.headers["Upgrade"] = f"{PROTOCOL_HEADER}/{PROTOCOL}"
     return response
 
@@ -78,9 +84,13 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
     With `is_local`, only this machine can reach the syncer, so the dashboard needs no pass.
     """
-    checks, observer_pass = PassChecks(context), issue(secret, ANYBODY, Role.OBSERVER)
+    checks = PassChecks(context)
+    observer_pass = issue(secret, ANYBODY, Role.OBSERVER)  # for requests that need no pass
 
     async def check(request: web.Request) -> None:
+        """Check the request's pass. Then lift the limits that `accept.py` puts on an
+        unauthenticated connection: its deadline, and the quota of bytes that are parsed.
+        """
         pass_ = pass_in(request.headers.get("Authorization", ""), secret)
         match = request.match_info
         request[PASS] = pass_
@@ -98,11 +108,11 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            if is_local:
+            if is_local:  # nobody outside can flood this port, so lift the limits at once
                 connections.admit(request.protocol)
             if request.path in (HEALTH, DASHBOARD) or (is_local and _is_own_dashboard(request)):
                 request[PASS] = observer_pass
-                handler_of(request).set_quota(HEAD_BYTES)  # for the page's next request
+                handler_of(request).set_quota(HEAD_BYTES)  # for the dashboard's next request
             else:
                 await check(request)
             return await handler(request)
@@ -123,7 +133,7 @@ def guard(secret: Secret, context: Context, connections: Connections, is_local: 
 
 
 def _is_own_dashboard(request: web.Request) -> bool:
-    """Whether this is a history request from the run's page, opened on this machine. The host has
+    """Whether this is a history request from the dashboard, opened on this machine. The host has
     to be a loopback name, because another website could point its domain here (DNS rebinding).
     """
     try:

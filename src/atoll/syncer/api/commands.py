@@ -72,8 +72,11 @@ def pass_in(authorization: str, secret: Secret) -> Pass:
 
 
 class PassChecks:
-    """Checks expiry, revocation, rate limits and role for a pass with a valid signature. A failed
-    check raises Refusal.
+    """The checks for a pass whose signature is valid. A failed check raises Refusal.
+
+    Each request goes through `check_pass` (may this sender be served at all?), and then through
+    `check_request` (may it do this?). They are separate because a caller lifts its limits on
+    unauthenticated connections in between.
     """
 
     def __init__(self, context: Context) -> None:
@@ -90,7 +93,9 @@ class PassChecks:
     async def check_pass(
         self, pass_: Pass, learner: str, connection: Caller | None, price_s: float
     ) -> None:
-        """Check that a pass is still valid for this learner, and let a guest wait for its turn."""
+        """Check that a pass is still valid for this learner, and charge a guest's rate limit
+        `price_s`. A guest that is over its limit has to wait here.
+        """
         self._context.revocations.check(pass_, learner)
         allowance = self.allowance(pass_)
         if allowance is not None:
@@ -101,9 +106,11 @@ class PassChecks:
         self, pass_: Pass, method: str, path: str, match: Mapping[str, str], protocol: str | None
     ) -> None:
         """Check the protocol version, the run's name, and that the pass's role allows this
-        request.
+        request. `match` has the values of the path's placeholders.
         """
         if not path.startswith("/atoll/"):
+            # The status, history and metrics only need the lowest role, which every pass has. Their
+            # clients include browsers and Prometheus, which send no protocol version.
             return
         try:
             check_protocol(protocol)
@@ -113,14 +120,9 @@ class PassChecks:
         asked = match.get("run", run)
         if asked != run:
             raise Refusal(404, "run", f"this is run {run!r}, not {asked[:80]!r}")
-        if is_order(path):
-            needed = Role.OPERATOR
-        elif method == "GET" and not path.endswith(f"/{CONTROL}"):
-            needed = Role.OBSERVER
-        else:
-            needed = Role.LEARNER
+        needed = _role_needed(method, path)
         if not pass_.allows(needed):
-            raise Refusal(403, "role", _MAY_NOT[needed])
+            raise Refusal(403, "role", _MESSAGE_IF_LACKING[needed])
 
     def refused(self, error: Refusal) -> Result:
         """Count a refusal, and return the response for it."""
@@ -130,7 +132,17 @@ class PassChecks:
         )
 
 
-_MAY_NOT = {
+def _role_needed(method: str, path: str) -> Role:
+    """The lowest role that may make this request."""
+    if is_order(path):  # an operator's command, such as `stop`
+        return Role.OPERATOR
+    # The control WebSocket is opened with GET too, but it lets a learner join the run.
+    if method == "GET" and not path.endswith(f"/{CONTROL}"):
+        return Role.OBSERVER
+    return Role.LEARNER
+
+
+_MESSAGE_IF_LACKING = {
     Role.LEARNER: "this invite only allows watching",
     Role.OPERATOR: (
         "only the run's operator can do that: use the folder that `atoll init` created, or create "
@@ -140,5 +152,7 @@ _MAY_NOT = {
 
 
 def price_of(match: Mapping[str, str]) -> float:
-    """How many seconds a request is charged to a guest's rate limit (`syncer/allowance.py`)."""
+    """How many seconds a request is charged to a guest's rate limit (`syncer/allowance.py`).
+    Requests about a fragment are cheap, because an honest learner makes them in every round.
+    """
     return CHEAP_S if "fragment" in match else COSTLY_S

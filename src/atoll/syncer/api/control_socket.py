@@ -18,14 +18,14 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 
-from aiohttp import WSCloseCode, WSMsgType, web
+from aiohttp import WSCloseCode, WSMessage, WSMsgType, web
 
 from atoll.common.protocol import WireError
 from atoll.common.protocol.constants import CONTROL, LEARNER_FRAME_BYTES
 from atoll.common.protocol.passes import Pass
 from atoll.syncer import Refusal
 from atoll.syncer.allowance import CHEAP_S, TimeAccount
-from atoll.syncer.api.accept import HEAD_BYTES
+from atoll.syncer.api.accept import HEAD_BYTES, MeteredHandler
 from atoll.syncer.api.authorize import ALLOWANCE, PASS, handler_of
 from atoll.syncer.api.reception import Reception
 from atoll.syncer.link import GOING_AWAY, REFUSED, Link
@@ -33,6 +33,8 @@ from atoll.threads import log_crash, start_task
 
 FRAME_HEAD_BYTES = 14
 """The maximum size of a WebSocket frame header."""
+GUEST_QUOTA_BYTES = LEARNER_FRAME_BYTES + HEAD_BYTES
+"""How many bytes a guest (an untrusted learner) may send without completing a message."""
 REASON_BYTES = 120
 """The reason in a close frame is limited to 123 bytes."""
 
@@ -58,7 +60,7 @@ class SocketLink(Link):
 
     def send(self, frame: str) -> None:
         """Queue a message. If the queue is full, drop the connection."""
-        if self.why:
+        if self.is_closed:
             return
         self._waiting_bytes += len(frame)
         if self._waiting_bytes <= self._queue_bytes:
@@ -70,7 +72,7 @@ class SocketLink(Link):
 
     def close(self, code: int, reason: str) -> None:
         """Send what is queued, then close with this reason."""
-        if not self.why:
+        if not self.is_closed:
             self._close_code, self.why = code, reason
             self._wake.set()
 
@@ -83,7 +85,7 @@ class SocketLink(Link):
                 frame = self._queue.popleft()
                 await self.socket.send_str(frame)
                 self._waiting_bytes -= len(frame)
-            if self.why:
+            if self.is_closed:
                 text = self.why.encode()[:REASON_BYTES].decode(errors="ignore")  # whole characters
                 await self.socket.close(code=self._close_code, message=text.encode())
                 return
@@ -117,7 +119,7 @@ class ControlSocket:
 
     async def control(self, request: web.Request) -> web.StreamResponse:
         """Serve one control connection until it closes."""
-        self._driver.open_run()  # or raise Refusal
+        self._driver.open_run()  # raises Refusal if no site has sent the layout yet
         socket = web.WebSocketResponse(
             max_msg_size=LEARNER_FRAME_BYTES,
             compress=ALLOWANCE not in request,  # a guest's limits count the bytes that it sends
@@ -143,23 +145,23 @@ class ControlSocket:
 
     async def _read(self, link: SocketLink, request: web.Request) -> str:
         """Read messages until the connection ends. Returns the reason."""
-        socket, handler, is_guest = link.socket, handler_of(request), ALLOWANCE in request
+        socket = link.socket
+        handler = handler_of(request)
+        is_guest = ALLOWANCE in request
+        # The sender's rate limit. A guest shares it with the other users of its invite.
         account = request[ALLOWANCE].messages if is_guest else TimeAccount()
         if is_guest:
-            handler.set_quota(LEARNER_FRAME_BYTES + HEAD_BYTES)
-        hello_by_s: float | None = self._control.loop.time() + self._service.hello_s
+            handler.set_quota(GUEST_QUOTA_BYTES)
+        first_message_by_s: float | None = self._control.loop.time() + self._service.hello_s
         while True:
             try:
-                async with asyncio.timeout_at(hello_by_s):
+                async with asyncio.timeout_at(first_message_by_s):
                     frame = await socket.receive()
             except TimeoutError:
                 text = f"no message within {self._service.hello_s:g} s"
                 return self._refuse(link, "hello", text)
             if is_guest and frame.type in (WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG):
-                # Only complete messages earn more quota, so an endless run of empty frames stalls.
-                num_bytes = len(frame.data.encode() if frame.type is WSMsgType.TEXT else frame.data)
-                quota_bytes = handler.quota_bytes + num_bytes + FRAME_HEAD_BYTES
-                handler.set_quota(min(quota_bytes, LEARNER_FRAME_BYTES + HEAD_BYTES))
+                _refill_quota(handler, frame)
             if frame.type in (WSMsgType.PING, WSMsgType.PONG):  # aiohttp would answer without limit
                 if frame.type is WSMsgType.PING:
                     await socket.pong(frame.data)
@@ -170,16 +172,27 @@ class ControlSocket:
             if frame.type is not WSMsgType.TEXT:
                 was_closed = socket.close_code == WSCloseCode.OK
                 return "the connection was closed" if was_closed else "the connection was lost"
-            if link.why:
+            if link.is_closed:
                 return link.why
             try:
                 await self._reception.hear(link, frame.data, account)
             except WireError as error:
                 return self._refuse(link, error.code, error.sentence)
-            hello_by_s = None
+            first_message_by_s = None
 
     def _refuse(self, link: Link, code: str, sentence: str) -> str:
         """Close a link because of an invalid or missing message, and return the reason."""
         self._driver.context.counts.refuse(code)
         link.close(REFUSED, f"{code}: {sentence}")
         return f"{code}: {sentence}"
+
+
+def _refill_quota(handler: MeteredHandler, frame: WSMessage) -> None:
+    """Give a guest back the bytes that a complete message took from its connection's quota.
+
+    The connection only parses as many bytes as its quota allows. Incomplete messages earn nothing
+    back, so an endless run of empty frames stalls instead of keeping the control thread busy.
+    """
+    num_bytes = len(frame.data.encode() if frame.type is WSMsgType.TEXT else frame.data)
+    quota_bytes = handler.quota_bytes + num_bytes + FRAME_HEAD_BYTES
+    handler.set_quota(min(quota_bytes, GUEST_QUOTA_BYTES))

@@ -82,25 +82,52 @@ class _LayoutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tile_numel: int
 
 
+class _LargeBodyLimits:
+    """Limits how many large bodies (layouts, model files) are processed at once, and how often.
+    A sender is identified by the request's path and a name.
+    """
+
+    def __init__(self) -> None:
+        self._next_allowed_s: dict[tuple[str, str], float] = {}
+        """When each sender may send its next body; infinite while it is sending one."""
+
+    def acquire(self, sender: tuple[str, str], is_guest: bool) -> None:
+        """Take a slot. Raises Refusal if none is free, or if the sender has to wait."""
+        now_s = time.monotonic()
+        self._next_allowed_s = {
+            other: at_s for other, at_s in self._next_allowed_s.items() if at_s > now_s
+        }
+        num_arriving = [*self._next_allowed_s.values()].count(math.inf)
+        num_slots = LARGE_BODIES // 2 if is_guest else LARGE_BODIES
+        if sender in self._next_allowed_s or num_arriving >= num_slots:
+            raise Refusal(503, "busy", "too many large uploads at once: try again", retry_s=1)
+        self._next_allowed_s[sender] = math.inf
+
+    def release(self, sender: tuple[str, str], cpu_s: float) -> None:
+        """Free the sender's slot, after its body took `cpu_s` to process."""
+        self._next_allowed_s[sender] = time.monotonic() + PENALTY * max(0.0, cpu_s - FREE_CPU_S)
+
+
 class Handlers:
     """The handlers of all endpoints except the transfers of tensors (`transfers.py`)."""
 
     def __init__(
         self, reception: Reception, board: StatusBoard, history: History, secret: Secret
     ) -> None:
-        driver, self._checksum_key = reception.driver, checksum_key(secret)
-        self._driver, self._reception, self._board = driver, reception, board
+        driver = reception.driver
+        self._driver = driver
+        self._reception = reception
+        self._board = board
+        self._checksum_key = checksum_key(secret)
         self._history = history
         self._context = driver.context
-        self._work = driver.context.workers.work
+        self._on_worker = driver.context.workers.work
         self._control = driver.context.control
         self._files = SavedFiles(driver.context.log.blobs)
         self._layout_lock = threading.Lock()
         self._collecting: Future[Status] | None = None
-        self._next_allowed_s: dict[tuple[str, str], float] = {}
-        """For each path and sender, when it may send its next large body; infinite during an
-        upload.
-        """
+        """The latest collection of the status, which may still be under way."""
+        self._large_bodies = _LargeBodyLimits()
 
     def routes(self) -> list[web.RouteDef]:
         """The endpoints that are only served over HTTP, for browsers and monitoring."""
@@ -152,7 +179,7 @@ class Handlers:
         return await asyncio.shield(asyncio.wrap_future(self._collecting))
 
     async def dashboard(self, _: web.Request) -> web.Response:
-        """The run's page. It fetches its data from `history`."""
+        """The dashboard's HTML. It fetches its data from `history`."""
         document = dashboard_document()
         response = web.Response(text=document.html, content_type="text/html")
         response.headers["Content-Security-Policy"] = document.policy
@@ -174,15 +201,15 @@ class Handlers:
 
     async def metrics(self, _: web.Request) -> web.Response:
         """The status for Prometheus."""
-        body = await self._work(generate_latest, StatusCollector(await self._status()))
+        body = await self._on_worker(generate_latest, StatusCollector(await self._status()))
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def settings(self, call: Call) -> Result:
         """The settings that learners need."""
-        run, log = self._driver.run, self._context.log
+        run = self._driver.run  # None until a site has sent the layout
         layout = run.parameters.fingerprint if run else ""
         settings = run.parameters.settings if run else self._context.settings
-        plain = settings.for_learners(log.epoch, layout)
+        plain = settings.for_learners(self._context.log.epoch, layout)
         if run and run.state.workload.sites and not run.state.workload.length.step_size:
             # None of the run's first sites reported its samples per step, so the run counts steps,
             # whatever their batch size.
@@ -190,7 +217,7 @@ class Handlers:
         plain["is_guest"] = call.pass_.is_guest
         if call.pass_.allows(Role.TRUSTED):
             plain["checksum_key"] = self._checksum_key
-        plain["conventions"] = (await self._work(self._files.read)).conventions
+        plain["conventions"] = (await self._on_worker(self._files.read)).conventions
         return Result(body=msgspec.json.encode(plain))
 
     async def stop(self, _: Call) -> Result:
@@ -226,11 +253,11 @@ class Handlers:
 
     async def revoke(self, call: Call) -> Result:
         """Remove the learner `?name=`. Revoke passes issued up to now, or `?issued=` if later."""
-        name, issued_ms = call.query.get("name", ""), _number(call, "issued")
-        issued_ms = int(min(LARGEST, max(0, issued_ms)))
+        name = call.query.get("name", "")
+        issued_ms = _whole_number(call, "issued")
         saved = await self._control.answer(self._reception.revoke, name, issued_ms)
         try:
-            await self._work(self._context.log.wait_for, saved)
+            await self._on_worker(self._context.log.wait_for, saved)
         except Refusal as why:
             text = (
                 f"{name} is locked out, but the revocation isn't saved yet, so a restart would "
@@ -241,8 +268,8 @@ class Handlers:
 
     async def evaluation(self, call: Call) -> Result:
         """Record the held-out `?loss=` of the merged model, for the dashboard."""
-        loss, pass_ = _number(call, "loss"), call.pass_
-        if pass_.is_guest:
+        loss = _number(call, "loss")
+        if call.pass_.is_guest:
             text = "a guest can't report a held-out loss: use run.invite"
             raise Refusal(403, "role", text)
         self._history.held_out = loss
@@ -265,7 +292,8 @@ class Handlers:
         """Record that the training loop of `?site=` has ended after `?steps=`. That may end the
         run.
         """
-        name, steps = _trusted_site(call), int(min(LARGEST, max(0, _number(call, "steps"))))
+        name = _trusted_site(call)
+        steps = _whole_number(call, "steps")
         self._history.finish(name, None)
         finished = ev.Finished(name, steps)
         for effect in await self._control.answer(self._driver.open_run().tell, finished):
@@ -295,7 +323,8 @@ class Handlers:
         """Receive a learner's layout. Responds with 201 if it becomes the run's layout, 200 if it
         matches the run's, and 409 if it doesn't.
         """
-        run, num_bytes = self._driver.run, call.num_bytes or 0
+        run = self._driver.run
+        num_bytes = call.num_bytes or 0
         if run is None and call.pass_.is_guest:
             text = "a guest can only join after a trusted site, which brings the model"
             raise Refusal(503, "guest_first", text, retry_s=1)
@@ -313,7 +342,7 @@ class Handlers:
         with self._layout_lock:
             log = self._context.log
             if self._driver.run is None:
-                log.catch_up()
+                log.catch_up()  # an earlier request's layout may still be on its way to the disk
             run = self._driver.run
             if run is not None:
                 ours = run.parameters.layout
@@ -335,7 +364,7 @@ class Handlers:
         """Return the files that are exported next to the weights, such as the config and
         tokenizer.
         """
-        saved = await self._work(self._files.read)
+        saved = await self._on_worker(self._files.read)
         return Result(body=saved.body)
 
     async def put_model_files(self, call: Call) -> Result:
@@ -345,9 +374,10 @@ class Handlers:
         if call.pass_.is_guest:
             # A guest's files are never saved, only compared with the run's. Skip that if they are
             # much larger, since 64 MB stalls the syncer for seconds.
-            saved = await self._work(self._files.read)
+            saved = await self._on_worker(self._files.read)
             is_much_larger = (call.num_bytes or 0) > 2 * len(saved.body) + SMALL_BYTES
-            if saved.conventions is None or is_much_larger:
+            has_no_files = saved.conventions is None
+            if has_no_files or is_much_larger:
                 return Result(200)
         try:
             is_new = await self._process_large_body(call, MODEL_FILES_BYTES, self._files.save)
@@ -369,17 +399,11 @@ class Handlers:
         to process. If `process` finds that the learner's model doesn't match the run, the status
         shows that.
         """
-        name, pass_, took_s = call.learner, call.pass_, 0.0
-        who = (call.path, name if pass_.name == ANYBODY else pass_.name)
-        now_s = time.monotonic()
-        self._next_allowed_s = {
-            sender: at_s for sender, at_s in self._next_allowed_s.items() if at_s > now_s
-        }
-        num_arriving = [*self._next_allowed_s.values()].count(math.inf)
-        num_slots = LARGE_BODIES // 2 if pass_.is_guest else LARGE_BODIES
-        if who in self._next_allowed_s or num_arriving >= num_slots:
-            raise Refusal(503, "busy", "too many large uploads at once: try again", retry_s=1)
-        self._next_allowed_s[who] = math.inf
+        pass_ = call.pass_
+        # All holders of a named invite count as one sender, since they can claim any learner name.
+        sender = (call.path, call.learner if pass_.name == ANYBODY else pass_.name)
+        self._large_bodies.acquire(sender, pass_.is_guest)
+        took_s = 0.0
 
         def process_and_time(raw: bytes) -> bool:
             nonlocal took_s
@@ -390,13 +414,13 @@ class Handlers:
                 took_s = time.thread_time() - began_s
 
         try:
-            return await self._work(process_and_time, await call.body(limit_bytes))
+            return await self._on_worker(process_and_time, await call.body(limit_bytes))
         except Refusal as refused:
             if refused.status == 409:
                 await self._blame(call, refused.sentence)
             raise
         finally:
-            self._next_allowed_s[who] = time.monotonic() + PENALTY * max(0.0, took_s - FREE_CPU_S)
+            self._large_bodies.release(sender, took_s)
 
     async def _blame(self, call: Call, why: str) -> None:
         """Show in the status that the caller's model doesn't match the run's."""
@@ -424,7 +448,13 @@ def _number(call: Call, name: str) -> float:
     return number
 
 
+def _whole_number(call: Call, name: str) -> int:
+    """Parse a query parameter as an integer, clamped to the range from 0 to `LARGEST`."""
+    return int(min(LARGEST, max(0, _number(call, name))))
+
+
 def _layout_in(raw: bytes) -> Layout:
+    """Parse a layout. The first decoding only checks the JSON's types."""
     try:
         msgspec.json.decode(raw, type=_LayoutBody)
         return Layout.from_dict(msgspec.json.decode(raw))

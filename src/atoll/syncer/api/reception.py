@@ -43,13 +43,14 @@ class Reception:
         began_s = time.thread_time()
         report = decode(frame, LearnerReport)
         took_s = time.thread_time() - began_s
-        self._context.control.ask(self._heard, link, report)
+        self._context.control.ask(self._deliver, link, report)
         # Incarnation 0 means a request to join, which is more work for the syncer.
         price_s = CHEAP_S if report.incarnation else COSTLY_S
+        # Only a guest (an untrusted learner) also pays for the size of its messages.
         num_bytes = len(frame.encode()) if link.pass_.is_guest else 0
         await account.spend(max(price_s, PENALTY * took_s, BYTE_S * num_bytes))
 
-    def _heard(self, link: Link, report: LearnerReport) -> None:
+    def _deliver(self, link: Link, report: LearnerReport) -> None:
         """Give a decoded message to the core if its pass is valid, and otherwise refuse the
         learner.
         """
@@ -83,6 +84,7 @@ class Reception:
     def note_pass(self, learner: str, pass_: Pass) -> None:
         """Update the learner's guest status in the core, which may not know it after a restart."""
         run = self.driver.open_run()
+        # The core maps each guest to its limit of tokens per step, and doesn't list other learners.
         guest_tokens = pass_.tokens if pass_.is_guest else None
         if run.state.guests.get(learner) != guest_tokens:
             run.tell(ev.Invited(learner, pass_.is_guest, pass_.tokens))
@@ -118,6 +120,8 @@ class Reception:
     def revoke(self, name: str, issued_ms: int) -> Future[None]:
         """Revoke all invites for a name. This takes effect immediately, even if the disk is full.
         The future completes when the revocation is saved.
+
+        Passes that were issued up to now become invalid, or up to `issued_ms` if that is later.
         """
         context, run = self._context, self.driver.run
         links = [
@@ -132,6 +136,7 @@ class Reception:
             link.is_revoked = True
             link.close(REFUSED, REVOKED)
         if run is not None and name != ANYBODY:
+            # Sites that aren't connected have no link to close, so retire them directly.
             for site in [*run.state.workload.missing, *run.state.roster.names(AWAY)]:
                 if fnmatchcase(site, name):
                     run.tell(ev.RetireAsked(site))  # don't expect it back

@@ -3,6 +3,11 @@
 A *tile* is a chunk of a fragment, and each tile belongs to one merger. The syncer calls the methods
 of `MergerCalls` (`orders.py`). `server.py` calls the others, to receive and send tiles.
 
+There are two kinds of upload. A pseudo-gradient stays in memory until it is merged. Version 0 (the
+initial weights) goes straight to the store, under the name in `UploadId.into`. Each merge then
+writes an *increment*, the change to the weights. A `Chain` lists a fragment's last full copy and
+the increments since, and to *fold* it is to add them up.
+
 Each thread works on one group of tiles (such as one matrix) at a time, so apart from the uploads,
 memory use doesn't grow with a fragment's size. Groups don't affect each other, so the result is
 bitwise identical for any number of threads or mergers.
@@ -84,14 +89,17 @@ class _UploadState:
     writer: TileWriter | None
     """Writes the tiles of version 0 straight to the store. None for a pseudo-gradient."""
     tiles: dict[int, Measured] = field(default_factory=dict)
+    """A pseudo-gradient's tiles with their norms, by tile number."""
     digests: dict[int, str] = field(default_factory=dict)
     """The digests of the tiles that came without TLS, and so may have been damaged in transit."""
     is_finite: bool = True
+    """False once a tile of version 0 had an infinite or NaN value."""
     stop_receiving: dict[int, Callable[[], None]] = field(default_factory=dict)
     """For each tile that is being received, a callback that aborts its transfer."""
 
     @property
     def arrived(self) -> Container[int]:
+        """The numbers of the tiles that have arrived."""
         return self.tiles if self.writer is None else self.writer.saved
 
 
@@ -115,11 +123,13 @@ class Merger:
         ]
         FASTEST.expect(layout.numel)
         self._momentum = OuterMomentum(setup.state_bytes, setup.scratch)
+        # A task for tiles waits for tasks for products, so one shared pool could deadlock.
         self._threads = thread_pool("tiles", setup.num_threads)
         self._products = thread_pool("products", setup.num_threads)
         self._folding = thread_pool("fold", setup.num_threads)
         self._readers = thread_pool("read", READERS)
         self._lock = threading.Lock()
+        """Guards changes to `_uploads`, `_dropped` and the state of each upload."""
         self._uploads: dict[int, _UploadState] = {}
         self._dropped: OrderedDict[int, None] = OrderedDict()
         """The recently dropped uploads. A tile that arrives just after the drop mustn't revive
@@ -152,10 +162,10 @@ class Merger:
         meanwhile, or the same tile is sent again, so a slow sender can't hold more than the syncer
         has allowed.
         """
-        held = self._state_of(upload)
+        state = self._state_of(upload)
         with self._lock:
-            earlier = held.stop_receiving.get(tile)
-            held.stop_receiving[tile] = stop
+            earlier = state.stop_receiving.get(tile)
+            state.stop_receiving[tile] = stop
             is_dropped = upload.number in self._dropped
         if earlier is not None:
             earlier()
@@ -165,79 +175,84 @@ class Merger:
             yield fresh_bytes(num_bytes)
         finally:
             with self._lock:
-                if held.stop_receiving.get(tile) is stop:
-                    del held.stop_receiving[tile]
+                if state.stop_receiving.get(tile) is stop:
+                    del state.stop_receiving[tile]
 
     def keep(self, upload: UploadId, number: int, raw: Tensor, is_protected: bool) -> None:
         """Store a tile that has arrived. Raises ValueError if it is malformed. `is_protected` means
         that TLS or a digest has already ruled out damage in transit.
         """
-        held, tile = self._state_of(upload), self._tiles[upload.fragment][number]
+        state = self._state_of(upload)
+        tile = self._tiles[upload.fragment][number]
         file = TileFile.read(raw, tile)
         uplink_allowed = {tile.codec(codec) for codec in uplink_codecs(self._uplink)}
         allowed = ["fp32", "bf16"] if upload.into else sorted(uplink_allowed)
         if file.codec not in allowed:
             raise ValueError(f"the codec has to be {' or '.join(allowed)}, not {file.codec}")
-        if held.writer is not None:
+        if state.writer is not None:  # version 0
             with _as_merger_failed():
                 if not file.is_finite():
-                    held.is_finite = False
+                    state.is_finite = False
                 elif upload.number not in self._dropped:
-                    held.writer.full(tile, file)
+                    state.writer.full(tile, file)
             return
         found = measure_tile(FASTEST, tile, file)
         digest = "" if is_protected else tile_digest(file.body)
         with self._lock:
-            if number in held.tiles:
+            if number in state.tiles:
                 return  # the first copy stays
-            held.tiles[number] = found
+            state.tiles[number] = found
             if not is_protected:
-                held.digests[number] = digest
+                state.digests[number] = digest
 
     def check(self, upload: UploadId, digests: tuple[str, ...], files: tuple[str, ...]) -> Checked:
-        """Compare the tiles that have arrived with the `digests` in the upload's commit. In a
-        bucket, first read the tiles from `files`.
+        """Check whether an upload is complete and intact. `digests` has the digest of each tile,
+        from the learner's commit. If the learner has put its tiles into a bucket, `files` has their
+        names; otherwise it is empty.
         """
-        held, mine = self._state_of(upload), self._own_tiles[upload.fragment]
+        state = self._state_of(upload)
+        own_tiles = self._own_tiles[upload.fragment]
 
         def missing() -> list[Tile]:
-            arrived = held.arrived
-            return [tile for tile in mine if tile.number not in arrived]
+            arrived = state.arrived
+            return [tile for tile in own_tiles if tile.number not in arrived]
 
-        def read(tile: Tile) -> None:
-            name = files[tile.number]
-            body = self.blobs.get(name, tile.file_bytes("fp32" if upload.into else self._uplink))
-            if body is None:
-                return
-            if tile_digest(body) == digests[tile.number]:
-                with suppress(ValueError):  # a malformed tile counts as missing
-                    self.keep(upload, tile.number, as_uint8(body), is_protected=True)
-            delete_stored(self.blobs, [name])  # also a bad file, so that its name is free again
+        def fetch(tile: Tile) -> None:
+            self._fetch_from_bucket(upload, tile, files[tile.number], digests[tile.number])
 
         with _as_merger_failed():
             if files:
-                _parallel_map(self._readers, read, missing())
-            self._drop_damaged_tiles(held, digests)
-            if not held.is_finite:
+                _parallel_map(self._readers, fetch, missing())
+            self._drop_damaged_tiles(state, digests)
+            if not state.is_finite:
                 return Checked(is_finite=False)
             absent = missing()
             if absent:
-                return Checked(tuple(tile.number for tile in absent))
-            if held.writer is None:
-                is_finite = all(inf not in tile.squares for tile in held.tiles.values())
-                codecs = {held.tiles[tile.number].file.codec for tile in mine if not tile.is_buffer}
-                return Checked(is_finite=is_finite, codecs=frozenset(codecs))
-            saved = held.writer.finish(self.number)
+                return Checked(missing=tuple(tile.number for tile in absent))
+            if state.writer is None:
+                return _check_pseudo_gradient(state, own_tiles)
+            saved = state.writer.finish(self.number)
+        # Version 0 is already in the store, so its damaged tiles can't be replaced one by one.
         if any(digests[number] != digest for number, digest in saved.tiles.items()):
             raise MergerFailed(STORE, "version 0 was damaged on its way, and has to be sent again")
         return Checked(saved=saved)
 
-    def _drop_damaged_tiles(self, held: _UploadState, digests: tuple[str, ...]) -> None:
+    def _fetch_from_bucket(self, upload: UploadId, tile: Tile, name: str, digest: str) -> None:
+        """Move an uploaded tile out of the bucket, and keep it if it is intact."""
+        body = self.blobs.get(name, tile.file_bytes("fp32" if upload.into else self._uplink))
+        if body is None:
+            return
+        if tile_digest(body) == digest:
+            with suppress(ValueError):  # a malformed tile counts as missing
+                self.keep(upload, tile.number, as_uint8(body), is_protected=True)
+        delete_stored(self.blobs, [name])  # also a bad file, so that its name is free again
+
+    def _drop_damaged_tiles(self, state: _UploadState, digests: tuple[str, ...]) -> None:
         """Forget the tiles that don't match the commit's digests, so that they are sent again."""
         with self._lock:
-            for number, digest in list(held.digests.items()):
+            for number, digest in list(state.digests.items()):
                 if digest != digests[number]:
-                    del held.digests[number], held.tiles[number]
+                    del state.digests[number], state.tiles[number]
 
     def drop(self, upload: int) -> None:
         """Free an upload's memory, and abort its transfers."""
@@ -245,8 +260,8 @@ class Merger:
             self._dropped[upload] = None
             if len(self._dropped) > DROPPED_KEPT:
                 self._dropped.popitem(last=False)
-            held = self._uploads.pop(upload, None) or _UploadState(None)
-            stops = list(held.stop_receiving.values())
+            state = self._uploads.pop(upload, None) or _UploadState(None)
+            stops = list(state.stop_receiving.values())
         for stop in stops:
             stop()
 
@@ -255,23 +270,30 @@ class Merger:
         with self._lock:
             if upload.number in self._uploads:
                 return self._uploads[upload.number]
-            held = _UploadState(TileWriter(self.blobs, upload.into) if upload.into else None)
+            state = _UploadState(TileWriter(self.blobs, upload.into) if upload.into else None)
             if upload.number not in self._dropped:
-                self._uploads[upload.number] = held
-            return held
+                self._uploads[upload.number] = state
+            return state
 
     # ------------------------------------------------------------ merges
 
     def measure(self, fragment: int, uploads: tuple[int, ...], sample: int | None) -> Measures:
-        """Compute the norms and inner products of complete uploads, for `trust.judge`."""
-        held = [self._uploads[number].tiles for number in uploads]
+        """Compute the norms and inner products of complete uploads, for `trust.judge`. If `sample`
+        isn't None, the products only use the subset of the values with that number.
+        """
+        upload_tiles = [self._uploads[number].tiles for number in uploads]
         tiles = [tile.number for tile in self._own_tiles[fragment] if not tile.is_buffer]
 
         def compare(tile: int) -> list[list[float]]:
-            return products(FASTEST, [upload[tile].file for upload in held], sample).tolist()
+            return products(
+                FASTEST, [upload[tile].file for upload in upload_tiles], sample
+            ).tolist()
 
-        squares = [[fsum(upload[tile].squares) for upload in held] for tile in tiles]
-        peaks = [[peak(upload[tile].file) for upload in held] for tile in tiles if sample is None]
+        squares = [[fsum(upload[tile].squares) for upload in upload_tiles] for tile in tiles]
+        # Peaks are only needed to judge guests, whose merges are always measured in full.
+        peaks = [
+            [peak(upload[tile].file) for upload in upload_tiles] for tile in tiles if sample is None
+        ]
         return Measures(squares, _parallel_map(self._threads, compare, tiles), peaks)
 
     def merge(self, order: MergeOrder) -> Saved:
@@ -291,10 +313,10 @@ class Merger:
     def _merge_group(self, order: MergeOrder, tiles: Sequence[Tile], writer: TileWriter) -> None:
         """Merge one group of tiles, take the outer optimizer's step, and write the increments."""
         fragment, chain, settings = order.fragment, order.chain, order.settings
-        held = [(term, self._uploads[term.upload].tiles) for term in order.terms]
-        if tiles[0].is_buffer:
+        upload_tiles = [(term, self._uploads[term.upload].tiles) for term in order.terms]
+        if tiles[0].is_buffer:  # such as BatchNorm statistics: averaged, without the outer step
             (tile,) = tiles
-            terms = [(arrived[tile.number].file, term.buffers) for term, arrived in held]
+            terms = [(arrived[tile.number].file, term.buffers) for term, arrived in upload_tiles]
             new = merged_buffers(self._reader(fragment).values(chain, tile), terms)
             writer.increment(tile, Measured(new, ()))
             return
@@ -302,11 +324,12 @@ class Merger:
             TiledPseudoGradient(
                 [arrived[tile.number] for tile in tiles], term.parameters, term.is_guest
             )
-            for term, arrived in held
+            for term, arrived in upload_tiles
         ]
         merged = MergedTiles(FASTEST, settings.rule, tiles, pseudo_gradients, self._multiply)
         outer = settings.outer.at(chain.version + 1)
         for index, tile in enumerate(tiles):
+            # The cached momentum is only valid if it belongs to the version that we build on.
             momentum, is_valid = self._momentum.take(fragment, tile, chain.newest.name)
             if not is_valid:
                 momentum[:] = self._rebuild_momentum(order, tile)
@@ -321,14 +344,16 @@ class Merger:
         """
 
         def on_one_core(part: Tensor) -> Tensor:
-            torch.get_num_threads()  # only this gives a new thread's BLAS the process's limit
+            # Called for its side effect: it applies `set_num_threads(1)` to a new thread's BLAS.
+            torch.get_num_threads()
             return product(part)
 
         return _parallel_map(self._products, on_one_core, parts)
 
     def _rebuild_momentum(self, order: MergeOrder, tile: Tile) -> Tensor | float:
         """Estimate a tile's outer momentum from its last increments, such as after a restart."""
-        reader, increments = self._reader(order.fragment), []
+        reader = self._reader(order.fragment)
+        increments = []
         for stored in order.chain.increments[-KEPT_INCREMENTS:]:
             outer = order.settings.outer.at(stored.version)
             try:
@@ -341,7 +366,8 @@ class Merger:
 
     def fold(self, fragment: int, chain: Chain, name: str) -> Saved:
         """Add up the chain's full copy and increments, and write the result as a new full copy."""
-        reader, writer = self._reader(fragment), TileWriter(self.blobs, name)
+        reader = self._reader(fragment)
+        writer = TileWriter(self.blobs, name)
 
         def fold_tile(tile: Tile) -> None:
             writer.full(tile, TileFile.of("fp32", reader.values(chain, tile)))
@@ -372,6 +398,13 @@ class Merger:
 
     def _reader(self, fragment: int) -> TileReader:
         return TileReader(self.blobs.get, self._tiles[fragment])
+
+
+def _check_pseudo_gradient(state: _UploadState, own_tiles: Sequence[Tile]) -> Checked:
+    """Describe a complete pseudo-gradient. A huge or NaN value shows as an infinite norm."""
+    is_finite = all(inf not in tile.squares for tile in state.tiles.values())
+    codecs = {state.tiles[tile.number].file.codec for tile in own_tiles if not tile.is_buffer}
+    return Checked(is_finite=is_finite, codecs=frozenset(codecs))
 
 
 def _parallel_map(pool: ThreadPoolExecutor, work: Callable[[T], R], items: Sequence[T]) -> list[R]:

@@ -28,6 +28,7 @@ from atoll.core.arithmetic import round_up
 from atoll.tensors.raw_bytes import mapped
 from atoll.tensors.tiles import Tile
 
+BF16_BYTES = 2
 PAGE_BYTES = 4096
 """Direct reads and writes must be aligned to this."""
 
@@ -38,20 +39,24 @@ class OuterMomentum:
     """The state of a merger's tiles. Several threads may use it, each for a different tile."""
 
     def __init__(self, memory_bytes: int, folder: str) -> None:
-        self._free_bytes, self._folder = memory_bytes, folder or tempfile.gettempdir()
+        self._free_bytes = memory_bytes
+        self._folder = folder or tempfile.gettempdir()
         self._labels: dict[tuple[int, int], str] = {}
+        """The label of each tile's momentum, by fragment and tile number."""
         self._locations: dict[tuple[int, int], Tensor | int] = {}
         """Each tile's memory, or its offset in the file."""
         self._file: IO[bytes] | None = None
         self._file_bytes = 0
         self._has_warned = False
-        self._lock, self._local = threading.Lock(), threading.local()
+        self._lock = threading.Lock()
+        self._local = threading.local()
 
     def take(self, fragment: int, tile: Tile, label: str) -> tuple[Tensor, bool]:
         """Return a tile's momentum, and whether it is valid for this label. Update it in place, and
         then call `keep` from the same thread.
         """
         key = (fragment, tile.number)
+        # Remove the label until `keep`: if the merge fails halfway, the values are useless.
         is_valid = self._labels.pop(key, None) == label
         with self._lock:
             if key not in self._locations:
@@ -88,9 +93,9 @@ class OuterMomentum:
 
     def _allocate(self, tile: Tile) -> Tensor | int:
         """Allocate memory for a tile's momentum or, if none is left, an offset in the file."""
-        if 2 * tile.size <= self._free_bytes:
-            self._free_bytes -= 2 * tile.size
-            return torch.frombuffer(mapped(2 * tile.size), dtype=torch.bfloat16)
+        if BF16_BYTES * tile.size <= self._free_bytes:
+            self._free_bytes -= BF16_BYTES * tile.size
+            return torch.frombuffer(mapped(BF16_BYTES * tile.size), dtype=torch.bfloat16)
         offset = self._file_bytes
         self._file_bytes += _pages_bytes(tile)
         return offset
@@ -127,4 +132,4 @@ class OuterMomentum:
 
 
 def _pages_bytes(tile: Tile) -> int:
-    return round_up(2 * tile.size, PAGE_BYTES)
+    return round_up(BF16_BYTES * tile.size, PAGE_BYTES)

@@ -60,17 +60,23 @@ class Pipe:
     def __init__(
         self, sock: socket.socket, ours: type, start: StartCall, theirs: type, on_lost: OnCrash
     ) -> None:
-        self._sock, self._ours, self._start, self._theirs = sock, ours, start, theirs
+        self._sock = sock
+        self._ours = ours
+        self._start = start
+        self._theirs = theirs
         self._on_lost = on_lost
         self._numbers = count(1)
         self._waiting: dict[int, tuple[str, Future[Any]]] = {}
+        """The method and the future of each unanswered call, by the call's number."""
         self._lost: Exception | None = None
+        """Why the connection has ended; None while it works."""
         self._lock = threading.Lock()
         self._unsent: queue.SimpleQueue[object] = queue.SimpleQueue()
         """The outgoing messages. A thread sends them, so that a frozen process can't block a
-        caller.
+        caller. None ends that thread.
         """
-        for protocol in (ours, theirs):  # msgspec may crash if threads race to first use a class
+        # Build all decoders now: msgspec may crash if two threads race to first use a class.
+        for protocol in (ours, theirs):
             for method in vars(protocol):
                 if not method.startswith("_"):
                     _decoders(protocol, method)
@@ -84,7 +90,8 @@ class Pipe:
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Start a call. Never blocks."""
-        future, number = Future[Any](), next(self._numbers)
+        future = Future[Any]()
+        number = next(self._numbers)
         with self._lock:
             if self._lost is not None:
                 future.set_exception(self._lost)

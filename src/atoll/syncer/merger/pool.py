@@ -1,5 +1,8 @@
 """The syncer's side of its mergers: starts them, calls all of them, and combines their answers.
 
+A merger owns some *tiles* (chunks of a few MB) of every fragment. A `Chain` lists the files of a
+fragment's newest version: a full copy, and one increment for each merge since.
+
 Where the mergers run depends on the work of a round: the model's size times the number of learners.
 
 * With little work, one merger runs inside the syncer's process.
@@ -62,13 +65,16 @@ class PoolOptions:
     """What the mergers need from the syncer."""
 
     blobs: Blobs
+    """The run's store (a folder or a bucket), as the syncer has opened it."""
     store: str
+    """The store's address, with which other processes open it."""
     scratch: Path | None
     uplink: Codec
     num_learners: int
     tls: ServerContext | None
     on_ray: bool
     gate: GateCalls
+    """Decides about each request that a learner sends to a merger."""
     on_lost: OnCrash
 
 
@@ -85,8 +91,11 @@ class MergerPool:
     """All mergers of a run. Its methods raise MergerFailed or MergerLost."""
 
     def __init__(self, layout: Layout, options: PoolOptions) -> None:
-        self._options, self._layout = options, layout
-        self._closing, self._closed = threading.Event(), threading.Event()
+        self._options = options
+        self._layout = layout
+        self._closing = threading.Event()
+        self._closed = threading.Event()
+        """The first is set when a thread begins to stop the mergers, the second when it is done."""
         self._ping_answers: dict[int, str] = {}
         """Each merger's last answer to a ping: why it is slow, if it is."""
         cores = machine.num_cores()
@@ -158,7 +167,8 @@ class MergerPool:
         missing = tuple(sorted(tile for checked in found for tile in checked.missing))
         saved = sum((checked.saved for checked in found), Saved())
         codecs = frozenset(codec for checked in found for codec in checked.codecs)
-        return Checked(missing, all(checked.is_finite for checked in found), saved, codecs)
+        is_finite = all(checked.is_finite for checked in found)
+        return Checked(missing=missing, is_finite=is_finite, saved=saved, codecs=codecs)
 
     def measure(
         self, fragment: int, chain: Chain, uploads: tuple[int, ...], sample: int | None, lr: float
@@ -167,7 +177,9 @@ class MergerPool:
         outer learning rate. For `sample`, see `MergerCalls`.
         """
         found: list[Measures] = self._call("measure", fragment, uploads, sample)
-        zeros = [0.0] * len(uploads)  # a fragment may have only buffers
+        # Each list has one item per tile, from all mergers. A fragment that has only buffers has no
+        # measured tiles, so it gets zeros.
+        zeros = [0.0] * len(uploads)
         squares = [row for measures in found for row in measures.squares] or [zeros]
         peaks = [row for measures in found for row in measures.peaks] or [zeros]
         no_products = [zeros] * len(uploads)
@@ -193,7 +205,8 @@ class MergerPool:
 
     def discard(self, name: str) -> None:
         """Delete the files of a version that will never be in the log. They may fill the disk."""
-        num_tiles = len(self._layout.tiles[place_of(name)[0]])
+        fragment = place_of(name)[0]
+        num_tiles = len(self._layout.tiles[fragment])
         with suppress(StoreError):
             delete_stored(self._options.blobs, files_of(name, num_tiles, len(self.mergers)))
 
@@ -220,6 +233,7 @@ class MergerPool:
                 self._await_ping(number, ping)
 
     def _await_ping(self, number: int, ping: Future[Any]) -> None:
+        """Record a merger's answer to a ping. Raises MergerLost if it takes too long."""
         patience_s = SILENCE_S if number in self._ping_answers else START_S
         # Count our own waits, not the clock: the whole machine may have been frozen.
         silent_s = 0.0

@@ -33,6 +33,7 @@ from atoll.threads import OnCrash, thread_pool
 HANDED = struct.Struct("<QI")
 """The message that accompanies a handed-over connection: its number, and its lane."""
 MAX_CALLS = 64
+"""How many of the syncer's calls a merger works on at once."""
 KEEP_MEMORY = {
     "MALLOC_ARENA_MAX": "1",
     "MALLOC_MMAP_MAX_": "0",
@@ -63,12 +64,15 @@ class MergerProcess:
                 env=KEEP_MEMORY | dict(os.environ),
                 process_group=0,  # Ctrl-C is for the syncer, which stops its mergers last
             )
-        self._number, self._on_lost = setup.number, on_lost
+        self._number = setup.number
+        self._on_lost = on_lost
 
         def start(method: str, arguments: tuple[Any, ...]) -> Any:
             return getattr(gate, method)(*arguments)
 
-        self._pipe = Pipe(calls, GateCalls, start, MergerCalls, self._lost)
+        self._pipe = Pipe(
+            calls, ours=GateCalls, start=start, theirs=MergerCalls, on_lost=self._lost
+        )
         self._pipe.open(first=setup)
 
     def call(self, method: str, *args: Any) -> Future[Any]:
@@ -95,7 +99,7 @@ class MergerProcess:
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(5.0)
             how = f"has ended with code {self.process.returncode}"
-            if self.process.returncode == -9:
+            if self.process.returncode == -signal.SIGKILL:
                 how = "was killed, perhaps because this machine ran out of memory"
             error = MergerLost(f"merger {self._number} (process {self.process.pid}) {how}")
         self._on_lost(error)
@@ -128,7 +132,8 @@ def import_merger() -> None:
 
 def main(calls: socket.socket, connections: socket.socket) -> None:
     """Run a merger until the syncer is gone."""
-    # systemd and Slurm send this to all processes at once, but the syncer still needs us to stop.
+    # systemd and Slurm send this to all processes at once, but the syncer needs its mergers to shut
+    # down cleanly. It kills them afterwards.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     import_merger()
     from atoll.common.protocol.tls import server_context
@@ -147,7 +152,7 @@ def main(calls: socket.socket, connections: socket.socket) -> None:
     def start(method: str, arguments: tuple[Any, ...]) -> Future[Any]:
         return threads.submit(getattr(merger, method), *arguments)
 
-    pipe = Pipe(calls, MergerCalls, start, GateCalls, _exit)
+    pipe = Pipe(calls, ours=MergerCalls, start=start, theirs=GateCalls, on_lost=_exit)
     pipe.open()
     tls = server_context(*map(Path, setup.tls)) if setup.tls else None
     server = TileServer(merger, _RemoteGate(pipe), tls, _exit)
@@ -162,7 +167,7 @@ def _exit(error: Exception) -> None:
     is_bug = not isinstance(error, MergerLost)
     if is_bug:
         log.error("this merger can't continue", exc_info=error)
-    os._exit(int(is_bug))
+    os._exit(1 if is_bug else 0)
 
 
 if __name__ == "__main__":

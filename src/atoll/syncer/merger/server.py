@@ -81,10 +81,13 @@ class _Client:
 
     sock: socket.socket
     number: int
+    """The syncer's number for this connection."""
     lane: int
+    """Which share of the model's tiles this connection carries (`Layout.num_lanes`)."""
     until_s: float = field(default_factory=lambda: time.monotonic() + HEAD_S)
     """The deadline for the next request's head."""
     unread: bytes = b""
+    """Bytes that arrived together with a request's head, and belong to what follows it."""
     group: _Group | None = None
     """The group whose limit applies. None for a trusted learner, whose connections have no
     limit.
@@ -98,7 +101,8 @@ class _Client:
     def stop(self) -> None:
         """End the connection from another thread."""
         with suppress(OSError):
-            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)  # TLS state stays with its thread
+            # Bypass `SSLSocket.shutdown`, which would clear TLS state that its thread is using.
+            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
 
     def read_into(self, view: memoryview) -> None:
         """Fill `view` from the request's body."""
@@ -137,7 +141,8 @@ class _Client:
         line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
         head = f"{line}Content-Length: {len(body)}\r\n{headers}\r\n".encode()
         self.sock.settimeout(STALL_S)
-        view, slice_bytes = memoryview(body), FIRST_SLICE_BYTES
+        view = memoryview(body)
+        slice_bytes = FIRST_SLICE_BYTES
         self.sock.sendall(head + view[:slice_bytes])
         self.sent = min(len(view), slice_bytes)
         while self.sent < len(view):
@@ -153,13 +158,18 @@ class TileServer:
     def __init__(
         self, merger: Merger, gate: GateCalls, tls: ssl.SSLContext | None, on_bug: OnCrash
     ) -> None:
-        self._merger, self._gate, self._tls, self._on_bug = merger, gate, tls, on_bug
+        self._merger = merger
+        self._gate = gate
+        self._tls = tls
+        self._on_bug = on_bug
         self._lock = threading.Lock()
         self._threads: dict[_Client, threading.Thread] = {}
         self._groups: dict[_Group, dict[_Client, None]] = {}
+        """The connections in each group, oldest first."""
         self._downloads = defaultdict[str, threading.Semaphore](
             lambda: threading.Semaphore(GUEST_DOWNLOADS)
         )
+        """Limits the concurrent downloads of each guest's invite."""
 
     def serve(self, sock: socket.socket, number: int, lane: int) -> None:
         """Serve a connection in a new thread."""
@@ -276,6 +286,7 @@ class TileServer:
         client has read why it was refused.
         """
         until_s = time.monotonic() + (HEAD_S if permit.has_pass else 0.1)
+        # Use the plain socket's methods, since discarded bytes needn't be decrypted.
         socket.socket.shutdown(client.sock, socket.SHUT_WR)
         while (left_s := until_s - time.monotonic()) > 0:
             client.sock.settimeout(left_s)

@@ -45,7 +45,7 @@ from atoll.common.store.log.chain import (
 )
 from atoll.tensors.codecs import as_uint8
 from atoll.tensors.fastest import FASTEST
-from atoll.tensors.merge import Measured, measured
+from atoll.tensors.merge import Measured, measure_tile
 from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.raw_bytes import byte_view
 from atoll.tensors.start import is_varied
@@ -341,7 +341,7 @@ class TileWriter:
             lowest, highest = values[span.in_tile].aminmax()
             if is_varied(float(lowest), float(highest)):
                 varied.append(span.piece.name)
-        self._note(tile, measured(FASTEST, tile, file), checksum(tile, values), tuple(varied))
+        self._note(tile, measure_tile(FASTEST, tile, file), checksum(tile, values), tuple(varied))
 
     def _create(self, name: str, body: memoryview) -> None:
         # The name can be taken: if part of the log was lost, the next syncer reuses its file names.

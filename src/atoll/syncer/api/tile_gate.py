@@ -1,0 +1,177 @@
+"""Decides whether a merger may serve a learner's request for a *tile*, a few MB of a fragment.
+
+Learners send and fetch tiles directly from the mergers, so the bytes never pass through here. But a
+merger decides nothing. For each request it calls `TileGate.admit`, which checks the client's *pass*
+(the access credential in its invite), and returns what to do:
+
+    PUT a tile of an upload     `Receive`      memory for the whole upload is reserved first
+    GET a stored file           `SendFile`     only files that the run's log lists
+    GET a computed tile         `SendFolded`   the merger adds increments to the full copy
+    anything else               `Denied`
+
+`admit` and `done` may be called from any thread. Everything else runs on the control thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from concurrent.futures import Future
+from contextlib import suppress
+
+from atoll.common.protocol.constants import (
+    LEARNER_HEADER,
+    PROTOCOL_HEADER,
+    ROOT,
+)
+from atoll.common.protocol.passes import Pass, Secret
+from atoll.common.store.log.chain import FOLDED, ROUNDED
+from atoll.syncer import Refusal
+from atoll.syncer.allowance import CHEAP_S, COSTLY_S
+from atoll.syncer.api.accept import Connections
+from atoll.syncer.api.commands import PassChecks, pass_in
+from atoll.syncer.api.reception import Reception
+from atoll.syncer.api.transfer_targets import (
+    TransferTargets,
+    UploadTarget,
+    parse_index,
+)
+from atoll.syncer.merger.orders import (
+    Denied,
+    Permit,
+    Receive,
+    SendFile,
+    SendFolded,
+    TileRequest,
+)
+from atoll.tensors.settings import Codec, uplink_codecs
+from atoll.tensors.tiles import file_bytes
+
+_COMPUTED: dict[str, Codec] = {FOLDED: "fp32", ROUNDED: "bf16"}
+"""The kinds of files that a merger computes when it is asked for them."""
+_TILES = re.compile(rf"{ROOT}/(?P<run>[^/]+)/(?P<rest>.+)\Z")
+_UPLOAD = re.compile(r"(?:pseudo-gradients/([^/]+)|initial)/([^/]+)/([^/]+)\Z")
+"""Captures the pseudo-gradient's ID (None for version 0), the fragment, and the tile."""
+_FILE = re.compile(r"(f/([0-9]{2,9})/[0-9-]+\.[a-z]+)\.(spare|folded|rounded|)([0-9]{1,9})\Z")
+"""Captures a version's name, the fragment in that name, the kind of file, and the file's number.
+The kind is empty for a stored tile, "spare" for a parity file, or one of `_COMPUTED`.
+"""
+
+
+class TileGate:
+    """Implements `GateCalls`, the calls that a merger's server makes to the syncer."""
+
+    def __init__(self, reception: Reception, secret: Secret, connections: Connections) -> None:
+        self._reception = reception
+        self._secret = secret
+        self._connections = connections
+        self._driver = reception.driver
+        self._context = reception.driver.context
+        self._control = self._context.control
+        self._checks = PassChecks(self._context)
+        self._targets = TransferTargets(reception)
+
+    def admit(self, request: TileRequest) -> Future[Permit]:
+        """Decide whether a merger may serve a request for a tile. See `GateCalls`."""
+        return asyncio.run_coroutine_threadsafe(self._admit(request), self._control.loop)
+
+    def done(self, learner: str, upload: int, received: int, sent: int) -> None:
+        """Record the traffic of a request that a merger has finished. See `GateCalls`."""
+        self._reception.count_traffic(learner, received, sent)
+        if upload:  # 0 if the request wasn't for an upload that we keep
+            with suppress(RuntimeError):  # the loop is closed
+                self._control.loop.call_soon_threadsafe(self._driver.uploads.tile_is_over, upload)
+
+    async def _admit(self, request: TileRequest) -> Permit:
+        """Apply the checks that every request gets (`commands.py`), and then the checks for
+        tiles.
+        """
+        headers = request.headers
+        # Filled in as the checks succeed. The merger needs them even if a later check fails.
+        has_pass = False
+        guest = ""
+        max_connections = 0
+        action: Denied | Receive | SendFile | SendFolded
+        try:
+            pass_ = pass_in(headers.get("authorization", ""), self._secret)
+            learner = headers.get(LEARNER_HEADER.lower(), "")
+            allowance = self._checks.allowance(pass_)
+            if allowance is not None:
+                guest, max_connections = pass_.name, allowance.max_connections
+            is_computed = any(f".{kind}" in request.path for kind in _COMPUTED)
+            # A guest's rate limit is charged more for computing a tile, and for a TLS handshake.
+            is_costly = is_computed or self._connections.is_new(request.connection)
+            await self._checks.check_pass(pass_, learner, None, COSTLY_S if is_costly else CHEAP_S)
+            # Do this only after the checks, or a guest whose requests are refused could make any
+            # number of TLS handshakes.
+            self._connections.admit_handed(request.connection)
+            has_pass = True
+            action = self._action(request, pass_, learner)
+        except Refusal as error:
+            self._context.counts.refuse(error.code)
+            action = Denied(error.status, error.code, error.sentence, error.retry_s)
+        return Permit(action, has_pass, guest, max_connections)
+
+    def _action(
+        self, request: TileRequest, pass_: Pass, learner: str
+    ) -> Receive | SendFile | SendFolded:
+        """Parse a tile request's path, and return what the merger should do."""
+        path = re.sub(r"\A/[^/]+", "", request.path)  # its first part only chose the merger
+        protocol = request.headers.get(PROTOCOL_HEADER.lower())
+        self._checks.check_request(pass_, request.method, path, {}, protocol)
+        tiles = _TILES.match(path)
+        if tiles and tiles["run"] == self._context.settings.name:
+            upload, file = _UPLOAD.match(tiles["rest"]), _FILE.match(tiles["rest"])
+            if request.method == "PUT" and upload:
+                id_text, fragment, tile = upload.groups()
+                target = self._targets.resolve(pass_, learner, id_text, fragment)
+                return self._receive(request, pass_, target, tile)
+            if request.method == "GET" and file:
+                return self._send(*file.groups())
+        raise Refusal(
+            404, "unknown_path", f"there is no {request.method[:9]} {request.path[:99]!r}"
+        )
+
+    def _receive(
+        self, request: TileRequest, pass_: Pass, target: UploadTarget, text: str
+    ) -> Receive:
+        """Check the upload of one tile, whose number is in `text`, and reserve memory for it."""
+        tiles = self._targets.tiles_of(target.fragment)
+        tile = tiles[parse_index("tile", text, len(tiles))]
+        if tile.owner(len(self._driver.mergers.mergers)) != request.merger:
+            raise Refusal(421, "lane", f"tile {tile.number} has to be sent in its own lane")
+        length = request.headers.get("content-length")
+        sizes = [tile.file_bytes(codec) for codec in uplink_codecs(self._context.settings.uplink)]
+        if target.is_initial:
+            sizes = [file_bytes(codec, tile.size) for codec in ("fp32", "bf16")]
+        if length is None:
+            raise Refusal(411, "length", "the Content-Length header is missing")
+        if length not in map(str, sizes):
+            raise Refusal(
+                413, "size", f"tile {tile.number} has {sizes[0]} bytes, not {length[:20]}"
+            )
+        reserved = None if target.is_done else self._targets.reserve(target, pass_)
+        if reserved is None or reserved.sealed:
+            # A repeated tile of a complete upload: the merger discards it, and reports success.
+            return Receive(None, tile.number, int(length))
+        reserved.num_arriving += 1
+        return Receive(reserved.upload, tile.number, int(length))
+
+    def _send(self, name: str, fragment_text: str, kind: str, number: str) -> SendFile | SendFolded:
+        """Check a download. The file has to belong to the fragment's *chain*: a full copy, and the
+        increments since. If a new full copy has just replaced that chain, the old one is still
+        served, since a download may be halfway through it.
+        """
+        fragment = self._targets.parse_fragment(fragment_text)
+        newest = self._targets.newest_files(fragment)
+        before_fold = self._driver.open_run().parameters.before_fold.get(fragment, newest)
+        for chain in (newest, before_fold):
+            known = chain.needed if kind in _COMPUTED else (chain.full, *chain.increments)
+            stored = next((stored for stored in reversed(known) if stored.name == name), None)
+            if stored is None:
+                continue
+            if kind not in _COMPUTED:
+                return SendFile(f"{name}.{kind}{number}")
+            tile = parse_index("tile", number, len(stored.tiles))
+            return SendFolded(fragment, tile, chain.until(stored.version).needed, _COMPUTED[kind])
+        raise Refusal(410, "gone", f"the newest version is now {newest.version}: start again")
