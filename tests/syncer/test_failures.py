@@ -254,7 +254,7 @@ def test_clock_jumps_do_not_affect_decisions() -> None:
         "launcher/up.py": "shown: the same in the terminal",
         "syncer/bill.py": "what the machines cost while no syncer ran",
         "syncer/driver.py": "shown: when each phase began",
-        "syncer/threads.py": "a jump only adds a check that the store still has this run",
+        "syncer/log_thread.py": "a jump only adds a check that the store still has this run",
         "syncer/status.py": "shown: since when a site is missing",
     }
     reads = re.compile(r"time\.time\(|datetime\.(now|today|utcnow)|localtime|gmtime|time_ns\(")

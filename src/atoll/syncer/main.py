@@ -90,7 +90,7 @@ class SyncerProcess:
         if self.watches_stdin:
             new_thread("parent", self.watch_stdin, on_crash=exit_on_crash).start()
         try:
-            if self.takeover_after_s:
+            if self.takeover_after_s:  # this process is a standby
                 return self.stand_by()
             return self.serve_when_possible()
         except Fenced as error:

@@ -3,7 +3,8 @@
     over the network   accept.py ─► authorize.py ─┬─► control_socket.py ─► reception.py
                                                   └─► handlers.py, transfers.py
     through a bucket   mailbox.py ────────────────────► reception.py, handlers.py, transfers.py
+    a merger's tiles   tile_gate.py
 
-Both routes check the same *passes* (the access credentials in invites) and limits, and then call
-the same functions (`commands.py`).
+All routes check the same *passes* (the access credentials in invites) and limits (`commands.py`).
+The first two then call the same functions.
 """
