@@ -157,8 +157,8 @@ class LetterSender:
         self._last_read = max(self._last_read, letter.heard)
         self._last_written = max(self._last_written, self._last_read)
         if not letter.frame and not letter.is_last:
-            # The process may be waiting for a reply that got lost. Only `_write` acts on that,
-            # because it may be in the middle of writing that very reply.
+            # The process may be waiting for a reply that got lost. Only the writing task acts
+            # on that, because it may be in the middle of writing that very reply.
             self._may_lack_a_reply = True
             if not letter.asked or any(map(_awaits_ticket, letter.asked)):
                 # No command's answer will trigger a reply, so write one anyway.
