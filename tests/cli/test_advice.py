@@ -33,7 +33,11 @@ def test_messages_name_only_options_that_exist() -> None:
     for path in SOURCE.rglob("*.py"):
         if path.parent.name == "engines":
             continue  # they call other programs
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            if node in docstrings and path.parent.name != "cli":
+                continue  # only a command's docstring is shown to users
             text = node.value if isinstance(node, ast.Constant) else ""
             if isinstance(text, str) and " " in text and "python -m" not in text:
                 assert not set(OPTION.findall(text)) - known, f"{path}: {text}"

@@ -376,8 +376,9 @@ def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
     Path("train.py").write_text(Path("train.py").read_text() + fails)
     up = ("up", "--name", "reef", "--steps", 10**6, "--site", "here", "--", "python", "train.py")
     assert command(*up) == 3
-    said = " ".join(capsys.readouterr().err.split())
-    assert "here has crashed" in said and "| no such label" in said and "Fix the error" in said
+    said = " ".join("".join(capsys.readouterr()).split())
+    assert "here has crashed" in said and "| no such label" in said
+    assert said.count("Fix the error") == 1
     assert command("down", "reef") == 0
 
 
@@ -498,7 +499,7 @@ def test_run_whose_steps_do_not_count_is_suspended_with_a_model(
     file = FILE.replace("[launch]", "patience_s = 20\n[launch]")
     Path("reef.toml").write_text(file + SITE.format("ann"))
     assert command("up", "reef.toml") == 3
-    assert f"reaching the model: ann {says}" in " ".join(capsys.readouterr().err.split())
+    assert f"reaching the model: ann {says}" in " ".join(capsys.readouterr().out.split())
     assert command("down", "reef") == 0
     assert "0% of the run's training" in capsys.readouterr().out and error_of_model() < 0.1
 

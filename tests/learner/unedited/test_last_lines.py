@@ -71,7 +71,7 @@ def test_script_saves_the_final_model(capsys: pytest.CaptureFixture[str]) -> Non
     assert "a slice of" in shown[0] and shown[-1] == "  | all is saved"
     # By the time that `up` looks, the slices may follow the sites' speeds. Each then has its line.
     batches = "\n".join(shown).partition("| steps")[0]
-    rows = [int(each) for each in re.findall(r"a slice of (\d+) of the 32 rows", batches)]
+    rows = [int(each) for each in re.findall(r"a slice of (\d+) of the 32 samples", batches)]
     assert rows == [16] or (len(rows) == 2 and sum(rows) == 32), shown
     assert command("down", "reef") == 0
     export = load_file("reef-model/model.safetensors")
