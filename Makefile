@@ -35,13 +35,14 @@ COMPILE := import aiohttp.web, atoll.syncer.main, atoll.tensors.fused, hypothesi
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
+.PHONY: help setup setup-extras setup-oldest demo docs test test-scenarios test-slow test-long test-extended test-simulated test-power test-all test-engines test-gpu test-trainers check audit format bench fuzz release clean distclean FORCE
 
 help:
 	@echo 'make demo      watch a small run survive a killed learner'
 	@echo 'make test      run the quick tests and one whole run, in a minute or two'
 	@echo 'make test-scenarios  play whole runs with real trainers, S3 and SSH; needs root'
 	@echo 'make test-slow run the tests that are too slow for make test'
+	@echo 'make test-extended  run the scenarios and slow tests that CI leaves out; needs root'
 	@echo 'make test-simulated  run long simulations of the cores and of whole jobs, with faults'
 	@echo 'make test-power  plant bugs, and see which tests find them; needs root'
 	@echo 'make test-all  run all tests, also those that CI leaves out; needs root'
@@ -111,7 +112,8 @@ test: $(STAMP)
 		--ignore tests/integrations --ignore tests/test_structure.py $(PYTEST_FLAGS)
 
 # Whole runs often wait, so these have more workers than a small machine has cores.
-LONG := $(PYTEST) -n 5 --dist load --maxschedchunk 1 --ignore tests/core --ignore tests/contract
+LONG := $(PYTEST) -n 5 --dist loadgroup --no-loadscope-reorder \
+	--ignore tests/core --ignore tests/contract
 
 test-scenarios: $(EXTRAS_STAMP)
 	$(LONG) -m scenario --durations=0 tests/scenarios $(PYTEST_FLAGS)
@@ -119,9 +121,9 @@ test-scenarios: $(EXTRAS_STAMP)
 test-slow: $(EXTRAS_STAMP)
 	$(LONG) -m 'slow and not heavy' $(PYTEST_FLAGS)
 
-# Both of them, for CI. Short tests fill the cores while the last scenarios finish.
+# The part of both that CI runs. Short tests fill the cores while the last scenarios finish.
 test-long: $(EXTRAS_STAMP)
-	$(LONG) -m 'scenario or slow and not heavy' --durations=30 $(PYTEST_FLAGS)
+	$(LONG) -m '(scenario or slow) and not extended and not heavy' --durations=30 $(PYTEST_FLAGS)
 
 # They use no clock, so CI runs them at a low priority whenever a core is idle.
 test-simulated: $(STAMP)
@@ -129,6 +131,9 @@ test-simulated: $(STAMP)
 
 # $(call recorded,FILTER): a prefix that writes tests/passed.toml, unless only some tests are run.
 recorded = $(if $(strip $(1)),,$(BIN)/python scripts/suites.py $@)
+
+test-extended: $(EXTRAS_STAMP)
+	$(call recorded,$(PYTEST_FLAGS)) $(LONG) -m 'extended and not heavy' $(PYTEST_FLAGS)
 
 test-power: $(EXTRAS_STAMP)
 	@$(call recorded,$(BUGS)) $(BIN)/python -u scripts/plant_bugs.py $(BUGS)

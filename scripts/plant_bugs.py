@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-STAGES = ("test", "test-slow", "test-scenarios", "test-simulated")
+STAGES = ("test", "test-long", "test-simulated")
 """The targets of CI that run tests."""
 VENV = ROOT / ".venv"
 """The copy gets this path. Through a link, processes wouldn't find `tests/warm`'s server."""

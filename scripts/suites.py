@@ -15,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 RECORDS = "tests/passed.toml"
-SUITES = ("test-engines", "test-power", "test-trainers")
+SUITES = ("test-engines", "test-extended", "test-power", "test-trainers")
 HEAD = "# The commit at which each suite outside CI last passed. scripts/suites.py writes this.\n"
 
 

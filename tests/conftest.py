@@ -73,8 +73,16 @@ def two_gpus() -> dict[str, str]:
     return soft_gpu.environment(num_gpus=2)
 
 
+@pytest.hookimpl(tryfirst=True)  # xdist reads the groups in the same hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the longest files first, so that no worker is left alone with one at the end."""
+    """Run the longest files first, so that no worker is left alone with one at the end.
+
+    Tests that share an expensive fixture go to one worker, so that it is only built once.
+    """
+    for item in items:
+        definitions = item._fixtureinfo.name2fixturedefs.values()
+        if any(each[-1].scope == "module" for each in definitions):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
     places = {name: place for place, name in enumerate(LONGEST_FILES)}
     items.sort(key=lambda item: places.get(item.path.name, len(places)))
     gc.freeze()  # otherwise every full garbage collection goes through all of torch

@@ -305,7 +305,8 @@ class OwnData(Payload):
         assert all(0 <= part.counts <= 1 for part in order.terms), "steps count more than once"
         assert all(0 <= p.scale / len(ours) <= 1 + 1e-9 for p in ours), "work is amplified"
         # Only the data of sites that have joined can be compared.
-        present = {key.lstrip("#") for key, _ in order.leads} & {*self.counted}
+        # A key is a site's name, or a dataset's ID such as "#100:x".
+        present = {key.rpartition(":")[2] for key, _ in order.leads} & {*self.counted}
         gained = dict.fromkeys(sorted(present), 0.0)
         needed_steps = self.needed_steps[order.fragment]
         self.longest_interval = max(self.longest_interval, needed_steps)

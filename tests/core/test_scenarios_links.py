@@ -60,6 +60,7 @@ def start(
     steps: int,
     busy_s: float = 0.0,
     is_new: bool = False,
+    fits_links: bool = True,
     **run: Any,
 ) -> Run:
     """Sites "a", "b", ... fine-tune the same model, for `steps` each."""
@@ -77,7 +78,7 @@ def start(
     run_settings = replace(
         settings.run,
         fragment_sizes=numels,
-        up_bytes=sum(sizes.up),
+        up_bytes=sum(sizes.up) if fits_links else 0,
         down_bytes=sum(sizes.down),
         coding_sizes=coding_sizes(lambda codec: encoded_bytes(codec, sum(numels))),
     )
@@ -147,8 +148,8 @@ def test_no_step_is_lost_to_a_long_last_round() -> None:
 
 @pytest.mark.slow
 def test_fast_links_change_nothing() -> None:
-    fitted, fixed = (start(1e8, [link(1000), link(1000)], 2000) for _ in range(2))
-    fixed.world.run = fixed.syncer.run = replace(fixed.world.run, up_bytes=0)
+    fitted = start(1e8, [link(1000), link(1000)], 2000)
+    fixed = start(1e8, [link(1000), link(1000)], 2000, fits_links=False)
     assert len(fitted.go(300.0).rounds) == pytest.approx(len(fixed.go(300.0).rounds), abs=2)
     assert fitted.participation() >= fixed.participation()
     assert fitted.syncer.status()["sync_interval_why"] == ""

@@ -188,8 +188,8 @@ def test_data_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     weigh = shares.weigh
 
     def forgetful(*arguments: Any) -> Any:
-        parts, leads = weigh(*arguments)
-        return parts, tuple((data, 0.0) for data, _ in leads)
+        weighed = weigh(*arguments)
+        return weighed._replace(leads=tuple((data, 0.0) for data, _ in weighed.leads))
 
     monkeypatch.setattr(shares, "weigh", forgetful)
     assert any("ran ahead" in run_seed(seed, faults_s=120.0).failure for seed in WITH_SHARES)

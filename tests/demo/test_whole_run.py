@@ -116,6 +116,7 @@ def test_run_trains_to_its_end_and_writes_a_report(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_report_has_the_final_loss_even_if_the_syncer_exited_first(tmp_path: Path) -> None:
     run_dir, file = tmp_path / "run", run_file(tmp_path, 60_000)
     with atoll("demo", str(file), "--dir", str(run_dir), "--json") as process:
@@ -137,6 +138,7 @@ def test_report_has_the_final_loss_even_if_the_syncer_exited_first(tmp_path: Pat
 
 @needs_proc
 @pytest.mark.slow
+@pytest.mark.extended
 def test_ctrl_c_stops_a_run_and_the_same_command_continues_it(tmp_path: Path) -> None:
     run_dir, file = tmp_path / "run", run_file(tmp_path, 150_000)
     process = atoll("demo", str(file), "--dir", str(run_dir))
@@ -169,6 +171,7 @@ def test_sigterm_stops_all_processes_of_a_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_run_continues_by_itself_after_a_rollback(tmp_path: Path) -> None:
     run_dir, file = tmp_path / "run", run_file(tmp_path, 100_000_000)
     file.write_text(file.read_text() + "[service]\nkeep_snapshots = 5000\n")

@@ -66,6 +66,7 @@ def test_loop_whose_first_site_is_late_trains_each_sample_once() -> None:
     assert have_run_last_lines() == {"a", "b"}
 
 
+@pytest.mark.extended
 def test_replacement_goes_on_where_its_seat_had_come_to(capsys: Capture) -> None:
     script = "loop.py --step_s 0.2"
     assert up(script, "--detach", a="", b="") == COMPLETE
@@ -88,6 +89,7 @@ def test_marked_loop_is_suspended_until_its_second_site_has_come(capsys: Capture
     assert 0.95 * NUM_SAMPLES < trained().total() < 1.05 * NUM_SAMPLES
 
 
+@pytest.mark.extended
 def test_finished_loop_trains_for_a_site_that_is_left_out(capsys: Capture) -> None:
     script, run = "loop.py --resume --step_s 0.02", "max_away_s = 3\nmax_held_s = 6"
     assert up(script, run=run, a="", b="--needs go") == SUSPENDED
@@ -100,6 +102,7 @@ def test_finished_loop_trains_for_a_site_that_is_left_out(capsys: Capture) -> No
 
 
 @pytest.mark.parametrize("data", ["own", pytest.param("non-iid", marks=pytest.mark.heavy)])
+@pytest.mark.extended
 def test_own_data_is_suspended_until_all_of_it_has_come(data: str, capsys: Capture) -> None:
     run = f'data = "{data}"\nmax_away_s = 3\nmax_held_s = '
     sites = {"a": "--data_dir 1", "b": "--data_dir 2 --needs go"}
@@ -112,11 +115,13 @@ def test_own_data_is_suspended_until_all_of_it_has_come(data: str, capsys: Captu
     assert percent_merged(said(capsys)) >= 95 and have_run_last_lines() == {"a", "b"}
 
 
+@pytest.mark.extended
 def test_evaluation_may_take_longer_than_any_limit() -> None:
     script = "trainer.py --eval_batches 14 --eval_batch_s 1"
     assert up(script, run="max_held_s = 10\npatience_s = 5", a="") == COMPLETE
 
 
+@pytest.mark.extended
 def test_pause_without_a_sign_of_life_suspends_the_run(capsys: Capture) -> None:
     script = "trainer.py --eval_batch_s 15"
     assert up(script, run="max_held_s = 5\npatience_s = 5", a="") == SUSPENDED
@@ -125,6 +130,7 @@ def test_pause_without_a_sign_of_life_suspends_the_run(capsys: Capture) -> None:
     assert up(script, run="max_held_s = 600\npatience_s = 5", a="") == COMPLETE
 
 
+@pytest.mark.extended
 def test_script_that_keeps_crashing_is_shown_and_can_be_fixed(capsys: Capture) -> None:
     Path("bug").touch()
     assert up("loop.py --max_steps 100", a="", b="") == SUSPENDED

@@ -147,6 +147,7 @@ def test_tunnel_knows_a_host_key_that_is_not_in_etc_ssh(boxes: Path, known_hosts
             until(lambda: is_open(ports[0]), "the tunnel")
 
 
+@pytest.mark.extended
 def test_typo_early_stopping_and_a_second_experiment_that_is_made_longer(
     setup_for_trainers: str, boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -205,6 +206,7 @@ def steps_merged(capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     return until(ask, "some merges", 300)
 
 
+@pytest.mark.extended
 def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its_files(
     boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -238,6 +240,7 @@ def test_machine_returns_at_a_new_address_and_a_site_that_is_left_off_brings_its
     assert command("down", "reef") == 0
 
 
+@pytest.mark.extended
 def test_ctrl_c_during_a_move_loses_nothing(
     boxes: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

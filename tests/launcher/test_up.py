@@ -172,6 +172,7 @@ def test_script_that_fails_is_shown_and_leaves_nothing(capsys: pytest.CaptureFix
     assert "atoll: here (here): the command exited with code 1" in said
 
 
+@pytest.mark.extended
 def test_numba_that_does_not_work_is_shown_for_the_site_and_the_syncer(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,6 +248,7 @@ def test_edit_is_never_ignored(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("store", [(), ("--at", "shared")])
+@pytest.mark.extended
 def test_run_that_was_taken_down_goes_on_from_its_model(
     store: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,6 +295,7 @@ def test_new_model_is_still_merged_as_new_when_it_goes_on() -> None:
     assert "the model is new (as set" in Path("reef-output-2/syncer.log").read_text()
 
 
+@pytest.mark.extended
 def test_run_that_has_lost_its_log_goes_on_where_it_was(capsys: pytest.CaptureFixture[str]) -> None:
     up = ("up", "--name", "reef", "--steps", 2000, "--site", "here")
     assert command(*up, "--detach", "--", "python", "train.py") == 0
@@ -368,6 +371,7 @@ def test_site_that_is_still_loading_at_the_end_stops_without_up() -> None:
     assert command("down", "reef", "--discard") == 0
 
 
+@pytest.mark.extended
 def test_script_that_fails_later_is_shown_and_does_not_end_the_run(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -394,6 +398,7 @@ def test_script_that_fails_after_its_loop_fails_up(capsys: pytest.CaptureFixture
     assert command("down", "reef") == 0
 
 
+@pytest.mark.extended
 def test_crash_right_after_the_first_steps_is_healed(capsys: pytest.CaptureFixture[str]) -> None:
     """The status in a store is only saved now and then, so it never shows those steps."""
     fails_once = (
@@ -407,6 +412,7 @@ def test_crash_right_after_the_first_steps_is_healed(capsys: pytest.CaptureFixtu
     assert command("down", "reef") == 0
 
 
+@pytest.mark.extended
 def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     pytest.importorskip("transformers")
     trainer = Path(__file__).with_name("stops_early.py").read_text()
@@ -434,6 +440,7 @@ def test_trainers_here_have_their_own_folders_and_only_one_pushes() -> None:
     assert "may push: False" in Path("reef-output/here-2.log").read_text()
 
 
+@pytest.mark.extended
 def test_site_that_is_too_small_does_not_keep_the_other_from_saving_the_model(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -459,6 +466,7 @@ def test_site_that_is_too_small_does_not_keep_the_other_from_saving_the_model(
     assert error_of_model() < 0.1
 
 
+@pytest.mark.extended
 def test_syncer_stops_once_every_site_has_given_up_and_the_run_can_go_on() -> None:
     fails = (
         "    if (count := globals().get('count', 0) + 1) == 150 and os.path.exists('oom'): 1 / 0"
@@ -488,6 +496,7 @@ with atoll.join(model) as learner:
 
 
 @pytest.mark.parametrize("says", ["has taken no step", "has skipped its last"])
+@pytest.mark.extended
 def test_run_whose_steps_do_not_count_is_suspended_with_a_model(
     says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -504,6 +513,7 @@ def test_run_whose_steps_do_not_count_is_suspended_with_a_model(
     assert "0% of the run's training" in capsys.readouterr().out and error_of_model() < 0.1
 
 
+@pytest.mark.extended
 def test_site_that_hangs_once_is_started_again_while_the_other_trains() -> None:
     hangs = """    count = globals().get("count", 0) + 1
     if count == 200 and os.environ["ATOLL_NAME"] == "bob" and not os.path.exists("hung"):

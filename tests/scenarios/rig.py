@@ -80,6 +80,8 @@ class Scenario:
     """Its sites share a software GPU, for which Atoll must never wait during a step."""
     is_cold: bool = False
     """Every process starts as it does for a user, and not as a fork."""
+    is_extended: bool = False
+    """CI leaves it to `make test-extended`."""
 
 
 def play(scenario: Scenario, home: Path) -> Outcome:

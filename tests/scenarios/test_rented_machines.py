@@ -93,6 +93,7 @@ def answering_yes(lab: Machines, words: str) -> str:
 
 
 @pytest.mark.scenario
+@pytest.mark.extended
 def test_bare_machines_train_and_go_on_from_a_copy_when_the_syncers_vanishes(lab: Machines) -> None:
     for name in "abc":
         lab.rent(name)

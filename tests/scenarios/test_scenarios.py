@@ -1,4 +1,4 @@
-"""Whole runs, with the public commands and default settings. CI plays all of them for every change.
+"""Whole runs, with the public commands and default settings. CI plays those that aren't extended.
 
 Each combines several things, because that is where bugs hide. All end with the same three checks
 (`checks.py`). To cover a new feature, add it to a row. To play one: `make test-scenarios
@@ -54,6 +54,7 @@ SCENARIOS = [
         Sentences(),
         (Site("ann", TRAINER_FULL), Site("bob", TRAINER_FULL)),
         is_cold=True,
+        is_extended=True,
     ),
     Scenario(
         "loop, frozen base, late site, kill",
@@ -91,6 +92,7 @@ SCENARIOS = [
         steps=1000,
         over_ssh=True,
         kills=(SYNCER, "bob"),
+        is_extended=True,
     ),
     Scenario(
         "fsdp2, shared folder, kill",
@@ -99,6 +101,7 @@ SCENARIOS = [
         steps=800,
         store="shared folder",
         kills=("ann",),
+        is_extended=True,
     ),
     Scenario(
         "zero, two mergers, late site",
@@ -106,6 +109,7 @@ SCENARIOS = [
         (Site("ann", f"{TWO_RANKS} zero"), Site("bob", LOOP, is_late=True)),
         steps=600,
         has_two_mergers=True,
+        is_extended=True,
     ),
     Scenario(
         "lightning, own data, slow site",
@@ -115,6 +119,7 @@ SCENARIOS = [
             Site("bob", f"{LIGHTNING} --data high", is_slow=True),
         ),
         imports=("lightning",),
+        is_extended=True,
     ),
     Scenario(
         "lightning, ssh, s3, kills",
@@ -143,10 +148,15 @@ SCENARIOS = [
 ]
 
 
+def case(scenario: Scenario) -> object:
+    marks = [pytest.mark.extended] if scenario.is_extended else []
+    return pytest.param(scenario, id=scenario.name, marks=marks)
+
+
 @pytest.mark.scenario
 @pytest.mark.timeout(1500)
 @pytest.mark.filterwarnings("ignore")  # those of the trainers' libraries
-@pytest.mark.parametrize("scenario", SCENARIOS[1:], ids=lambda scenario: scenario.name)
+@pytest.mark.parametrize("scenario", [case(scenario) for scenario in SCENARIOS[1:]])
 def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
     if scenario.has_gpu and (obstacle := soft_gpu.obstacle()):
         pytest.skip(obstacle)
@@ -161,6 +171,7 @@ def test_scenario(scenario: Scenario, tmp_path: Path) -> None:
 
 @pytest.mark.scenario
 @pytest.mark.timeout(900)
+@pytest.mark.extended
 def test_site_on_a_thin_link_gets_its_share_of_a_large_model(tmp_path: Path) -> None:
     """A cell of the twin, which judges the export by itself. Real training can't be scaled so.
 

@@ -129,7 +129,7 @@ class SharedSamples:
                 trouble or "the syncer's answer is slower than the steps",
             )
         elif self._is_repeating and not is_repeating:
-            log.info("got new shared data; %d items repeated so far", self.repeats)
+            log.info("got new shared data; %d samples repeated so far", self.repeats)
         self._is_repeating = is_repeating
 
 

@@ -19,7 +19,7 @@ from learner.adapter.runs import Step, Way, check_model, check_rows, rate_factor
 from learner.adapter.scripts import reef
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-heavy = pytest.mark.heavy
+extended, heavy = pytest.mark.extended, pytest.mark.heavy
 
 
 def check_run(
@@ -40,9 +40,9 @@ def check_run(
     ("script", "way", "imports"),
     [
         ("with_trainer.py", "up", ["transformers.trainer"]),
-        ("with_lightning.py", "up", ["lightning"]),
-        ("with_attach.py", "up", []),
-        ("with_attach.py", "by hand", []),
+        pytest.param("with_lightning.py", "up", ["lightning"], marks=extended),
+        pytest.param("with_attach.py", "up", [], marks=extended),
+        pytest.param("with_attach.py", "by hand", [], marks=extended),
         ("unedited.py", "run", []),
         pytest.param("with_trainer.py", "run", ["transformers.trainer"], marks=heavy),
         pytest.param("with_lightning.py --stream", "up", ["lightning"], marks=heavy),
@@ -56,6 +56,7 @@ def test_sites_divide_the_job(tmp_path: Path, script: str, way: Way, imports: li
     check_run(tmp_path, script, way, *imports)
 
 
+@pytest.mark.extended
 def test_adapter_from_another_package_divides_the_job(tmp_path: Path) -> None:
     source = shutil.copytree(Path(__file__).parents[3] / "examples/adapter", tmp_path / "source")
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation"]

@@ -30,6 +30,7 @@ def num_rows_of(sites: Sites) -> int:
     return num_rows
 
 
+@pytest.mark.extended
 def test_split_without_a_seed_is_the_same_everywhere_and_a_missing_row_stops_the_run(
     sites: Sites,
 ) -> None:
@@ -69,6 +70,7 @@ def test_declared_data(sites: Sites, words: str, run: str, num_rows: int) -> Non
         ),
     ],
 )
+@pytest.mark.extended
 def test_one_machines_checkpoint_leaves_only_the_rest_to_train(
     tmp_path: Path, script: str, library: str, checkpoint: str
 ) -> None:

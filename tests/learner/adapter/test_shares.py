@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 heavy = pytest.mark.heavy
 
 
+@pytest.mark.extended
 def test_loop_that_saves_no_time_is_stopped_and_works_with_the_suggested_mark(
     tmp_path: Path,
 ) -> None:

@@ -68,6 +68,7 @@ def examples(num: int) -> tuple[torch.Tensor, torch.Tensor]:
     return 20 + 3 * inputs, inputs[:, :4].argmax(1)
 
 
+@pytest.mark.extended
 def test_export_has_learned_from_two_learners_and_two_mergers_over_tls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

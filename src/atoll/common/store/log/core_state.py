@@ -78,9 +78,10 @@ def _add_datasets(state: WorkloadState) -> None:
 
     def add_dataset(name: str, plan: Plan) -> Plan:
         # Decide as if this site joined now, while all sites that we have seen so far are present.
+        own_plan = {name: known[name]} if name in known else {}  # `identify` wants it first
         dataset = identify(
             plan.job.data,
-            known,
+            own_plan | known,
             rule=state.length.data,  # the user's setting: do the sites have the same data?
             expected=known.keys() - {name},
             new_id=name,
