@@ -111,7 +111,11 @@ def learn(
             learner.step(tokens=1000)
             if learner.version >= num_fragments * (1 + asked.rounds * len(readings)):
                 in_step_s = sum(s for id_, s in thread_times().items() if id_ in trainers) - own_s
-                counts = time.process_time() - own_s, in_step_s, sum(together.ranks.num_bytes)
+                counts = (
+                    time.process_time() - own_s,
+                    in_step_s,
+                    together.ranks.num_sent_bytes + together.ranks.num_received_bytes,
+                )
                 readings.append([learner.version / num_fragments, step, *counts])
     rounds, steps, cpu_s, in_step_s, num_bytes = (b - a for a, b in zip(*readings, strict=True))
     near_bytes = operations.model.num_buffers * operations.model.buffer_bytes

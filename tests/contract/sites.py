@@ -45,10 +45,10 @@ from atoll.launcher.node.restarts import Restarts
 from atoll.launcher.node.state import NodeState
 from atoll.launcher.node.watchdog import Watchdog, why_not_start
 from atoll.learner.adapter.inputs import Inputs
+from atoll.learner.channel import Channel
 from atoll.learner.data import RESERVE_STEPS, SharedSamples
 from atoll.learner.dataloader.dealing import WHOLE_STEPS
 from atoll.learner.dataloader.streams import MARGIN_STEPS, StreamSeat
-from atoll.learner.driver import Channel
 from atoll.simulator.learner_node import LearnerNode
 from atoll.simulator.network import SiteSpec
 from contract.cases import FOR_EVER_S, LOOPS, MAX_ALONE_S, Case, Machine

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.learner import spot_checks
+from atoll.learner import install_check
 from atoll.learner.errors import JoinError, LearnerOverError
 from atoll.learner.learner import Learner
 from atoll.tensors import describe
@@ -46,7 +46,7 @@ def run(
 ) -> None:
     """Take 60 steps, with a merge at every fourth."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(spot_checks, "REST_STEPS", 1)
+        patch.setattr(install_check, "REST_STEPS", 1)
         try:
             for number in range(60):
                 step()

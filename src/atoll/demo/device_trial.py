@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from atoll.launcher.config.run_folder import RunFolder, free_port
+from atoll.learner.channel import Channel
 from atoll.learner.distributed.devices import has_streams
 from atoll.learner.distributed.operations import (
     CutOperation,
@@ -39,7 +40,6 @@ from atoll.learner.distributed.operations import (
 from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.setup import operations_for
 from atoll.learner.distributed.weights import Weights, reshard
-from atoll.learner.driver import Channel
 from atoll.learner.join import join
 from atoll.learner.learner import Learner
 from atoll.learner.site_options import SiteOptions

@@ -25,7 +25,7 @@ from atoll.core.arithmetic import ceil_div
 from atoll.core.workload.lease_reader import LeaseReader
 from atoll.core.workload.leases import MOST_AHEAD
 from atoll.core.workload.order import EpochOrder
-from atoll.learner.driver import Channel
+from atoll.learner.channel import Channel
 from atoll.learner.errors import DataError
 
 FIRST_LEASE_S = 10.0
@@ -66,11 +66,14 @@ class SharedSamples:
 
     def __init__(self, channel: Channel, run_order: EpochOrder, own_order: EpochOrder):
         self._channel, self._run_order, self._own_order = channel, run_order, own_order
+        """The shuffled order that leases refer to, and this site's private one."""
         self._num_own = 0
+        """How many samples were drawn outside of leases: the position in `_own_order`."""
         self.is_used = False
         """Whether any sample has been drawn."""
         self._is_repeating = False
         self.reader = LeaseReader()
+        """Remembers how far the leases have been read."""
         self.num_ahead = 0
         """How many leases to ask for in advance; 0 if the run doesn't lease out this dataset."""
 
@@ -96,9 +99,12 @@ class SharedSamples:
     def take(self, batch_size: int, group: DataGroup) -> list[int]:
         """Draw the next batch of every group, and return the indices for `group`."""
         self.is_used = True
-        num_samples, run = batch_size * group.num_groups, self._channel.progress
-        leased = self.reader.draw(run.leases, num_samples) if self.num_ahead else []
+        num_samples = batch_size * group.num_groups
+        leased = (
+            self.reader.draw(self._channel.progress.leases, num_samples) if self.num_ahead else []
+        )
         positions = [(self._run_order, position) for position in leased]
+        # Fill up the batch from the site's own order.
         num_own = num_samples - len(positions)
         positions += [(self._own_order, self._num_own + offset) for offset in range(num_own)]
         self._num_own += num_own
@@ -122,7 +128,8 @@ class SharedSamples:
         if not self.num_ahead or self._channel.progress.must_stop:  # no leases are expected
             return
         if is_repeating and not self._is_repeating:
-            self.num_ahead, trouble = min(MOST_AHEAD, 2 * self.num_ahead), self._channel.trouble
+            self.num_ahead = min(MOST_AHEAD, 2 * self.num_ahead)
+            trouble = self._channel.trouble  # why the syncer is unreachable, if it is
             log.log(
                 logging.WARNING if trouble else logging.INFO,
                 "no shared data left for now (%s): repeating some items",
@@ -163,12 +170,12 @@ class DataStream:
         processes, each gets every n-th item.
         """
         items, num_groups = iter(source), self._group.num_groups
-        turn = list(islice(items, num_groups))
-        if len(turn) < num_groups:
+        one_per_group = list(islice(items, num_groups))
+        if len(one_per_group) < num_groups:
             raise DataError(f"stream {self.index} is empty: there is nothing to train on")
-        while len(turn) == num_groups and self._should_continue():
-            yield turn[self._group.group]
-            turn = list(islice(items, num_groups))
+        while len(one_per_group) == num_groups and self._should_continue():
+            yield one_per_group[self._group.group]
+            one_per_group = list(islice(items, num_groups))
 
 
 def loader_options(

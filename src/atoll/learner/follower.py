@@ -49,6 +49,7 @@ class Follower(AbstractContextManager["Follower"]):
         self.layout = layout
         self._transport, self._connection = transport, transport.connect()
         self._held: dict[int, Published] = {}
+        """The version number and values of each fragment that has been downloaded."""
 
     def poll(self, timeout_s: float = 60.0) -> tuple[int, ...]:
         """Download newer versions. Returns each fragment's version number.
@@ -61,13 +62,16 @@ class Follower(AbstractContextManager["Follower"]):
     def _fetch(self) -> None:
         self._check_run()
         for fragment in range(self.layout.num_fragments):
-            at_least = 0 if fragment else NEWEST  # reading a log to its end once is enough
+            # `NEWEST` makes the transport read the run's log to its end. That also finds the newest
+            # versions of the other fragments, so it is only needed for the first.
+            at_least = NEWEST if fragment == 0 else 0
             download = partial(self._transport.download, self._connection, self.layout, fragment)
             try:
                 self._held[fragment] = download(self._held.get(fragment), at_least)
             except BadCopyError:
                 if fragment not in self._held:
                     raise
+                # The changes don't fit the version that we hold, so download a full copy.
                 self._held[fragment] = download(None, at_least)
 
     def _check_run(self) -> None:
@@ -83,9 +87,13 @@ class Follower(AbstractContextManager["Follower"]):
             raise LinkBrokenError(str(error)) from error
 
     def chain(self, fragment: int, timeout_s: float) -> Chain:
-        """Look up which files make up a fragment's newest version."""
+        """Look up which files make up a fragment's newest version: a full copy, and the changes
+        since. Pass the result to `tiles`, to read a model that is too large for `poll`.
+        """
+        no_known_version = -1
         return _with_retries(
-            partial(self._transport.chain, self._connection, fragment, -1, NEWEST), timeout_s
+            partial(self._transport.chain, self._connection, fragment, no_known_version, NEWEST),
+            timeout_s,
         )
 
     def tiles(
@@ -109,6 +117,7 @@ class Follower(AbstractContextManager["Follower"]):
             latest = partial(reader.latest, chain, tiles[number], transport.is_served, in_bf16)
             take(tiles[number], _with_retries(latest, timeout_s))
 
+        # This calls `read` for each tile, on several connections in parallel.
         transport.down.carry(self._connection, numbers, read)
 
     def close(self) -> None:

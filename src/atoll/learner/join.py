@@ -6,7 +6,10 @@ and logs why.
 If a learner has several processes, all of them call `join`, and only rank 0 talks to the syncer.
 Whatever can fail in just one process runs inside `ranks.agreed(...)`, so that all processes raise
 the same error within seconds. A *layout* lists the model's tensors, and how they are divided into
-fragments. It has to be the same at every site.
+fragments. It has to be the same at every site (`agreement.py`).
+
+The *driver* is the thread that talks to the syncer, and the *supervisor* is `atoll run`, which
+restarts a crashed site. A run's *terms* are its settings, as the syncer sends them.
 """
 
 from __future__ import annotations
@@ -20,11 +23,10 @@ import socket
 import sys
 import time
 import uuid
-from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, replace
-from math import inf, prod
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -35,18 +37,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from atoll.common.links import LinkBrokenError, LinkError, RefusedError
+from atoll.common.links import LinkError
 from atoll.common.links.endpoint import Endpoint, endpoint_of, find_invite
 from atoll.common.protocol import AccessError, site
 from atoll.common.protocol.invite import Invite
-from atoll.common.protocol.model_files import ModelFiles
-from atoll.core import problems
 from atoll.core.events import JoinAsked
-from atoll.core.explain import explain
 from atoll.core.ids import LONGEST_NAME, is_name
 from atoll.core.plans import Plan
 from atoll.core.reasons import SUSPENDED
 from atoll.errors import is_temporary
+from atoll.learner.agreement import AgreedRun, agree_on_run, contact_syncer, join_error
+from atoll.learner.channel import Channel
 from atoll.learner.data import DataGroup
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.ranks import Alone, Ranks
@@ -54,34 +55,29 @@ from atoll.learner.distributed.saved_shard import ShardDescription
 from atoll.learner.distributed.setup import operations_for, saved_versions
 from atoll.learner.distributed.together import Together
 from atoll.learner.distributed.weights import Weights, modules_of, reshard
-from atoll.learner.distributed.zero import ZeroSteps, ZeroWeights, engine_of, set_accumulation
-from atoll.learner.driver import Channel, LearnerDriver
+from atoll.learner.distributed.zero import set_accumulation
+from atoll.learner.driver import LearnerDriver
 from atoll.learner.errors import JoinError, short_traceback
 from atoll.learner.learner import Learner
 from atoll.learner.learning_rate import set_current
 from atoll.learner.leave_signal import require_main_thread
-from atoll.learner.model_files import files_of, was_loaded_by_name
+from atoll.learner.local_model import LocalModel, unwrapped
+from atoll.learner.model_files import was_loaded_by_name
 from atoll.learner.optimizers import CopySearch, addresses_of, refuse_fp16, refuse_unrelated
-from atoll.learner.run_terms import OTHER_INVITE, FirstContact, RunTerms
+from atoll.learner.run_terms import RunTerms
 from atoll.learner.runtime import LearnerRuntime, Membership
 from atoll.learner.scaled_steps import (
     REWARM_STEPS,
     ScaledSteps,
     has_state,
     kind_of_training,
-    rate_ceiling,
     with_optimizers,
 )
 from atoll.learner.site_options import SiteOptions, with_environment
 from atoll.learner.spot_checks import SpotChecks
-from atoll.tensors import Layout, first_difference
+from atoll.tensors import Layout
 from atoll.tensors.describe import (
-    canonical_tensors,
-    describe,
-    digest,
     num_values,
-    shape_of,
-    tensors_of,
 )
 from atoll.tensors.settings import Start
 from atoll.tensors.start import is_norm, start_of, varied_among
@@ -153,7 +149,8 @@ def join_with(
     """
     _show_log()
     site.tell_supervisor("joining")
-    invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
+    invite = invite_or_default(invite)
+    name = name or os.environ.get(site.NAME, "")
     options = with_environment(options)
     until_s = time.monotonic() + options.join_s
     require_main_thread(options.leave_on)
@@ -163,11 +160,11 @@ def join_with(
     local = ranks.agreed(local.inside_deepspeed)
     name = _check_setup_and_name(ranks, local, name)
     if ranks.size > 1:
-        reshard(local.model)
+        reshard(local.model)  # an earlier forward pass may have left FSDP's parameters gathered
 
     # Get the run's settings, and check that the model matches the run's.
     endpoint = ranks.agreed(lambda: endpoint_to(invite, options, name) if ranks.is_first else None)
-    run = _agree_on_run(ranks, local, endpoint, until_s)
+    run = agree_on_run(ranks, local, endpoint, until_s)
 
     # Build the learner.
     claims = _claims_of(run, name, local)
@@ -194,15 +191,16 @@ def join_with(
         _refuse_if_meant_to_train(learner)
     else:
         with _closing_on_error(learner):
+            # `done_before` is above 0 if this run continues from an earlier run's model.
             is_under_way = _has_merged(ranks, processes.driver) or run.terms.done_before > 0
             how = _start_optimizers(ranks, local, scaled, is_under_way)
             _seed_the_process(who, learner.incarnation)
-            if run.endpoint is not None:
+            if run.endpoint is not None:  # only rank 0 logs
                 log.info(JOINED, name, run.name, run.endpoint, how)
                 if not is_under_way and _were_replaced(own_norms, access.tensors):
                     log.warning(OTHER_WEIGHTS, name)
             learner.notice.listen(options.leave_on)
-    set_current(learner)
+    set_current(learner)  # learning-rate schedules follow this learner from now on
     return learner
 
 
@@ -212,14 +210,15 @@ def terms_of(invite: str | Path | Invite, name: str, options: SiteOptions) -> Ru
     together. Raises JoinError.
     """
     _show_log()
-    invite, name = invite_or_default(invite), name or os.environ.get(site.NAME, "")
+    invite = invite_or_default(invite)
+    name = name or os.environ.get(site.NAME, "")
     ranks = _connect_ranks(options)
 
     def ask() -> object:
         if not ranks.is_first:
             return None
         endpoint = endpoint_to(invite, options, name or _host_name())
-        with _contact(endpoint, time.monotonic() + options.join_s) as syncer:
+        with contact_syncer(endpoint, time.monotonic() + options.join_s) as syncer:
             return msgspec.to_builtins(syncer.terms())
 
     return msgspec.convert(ranks.exchange(ranks.agreed(ask))[0], RunTerms)
@@ -259,16 +258,24 @@ def _make_spot_checks(
 
 
 def _membership(
-    ranks: Ranks | Alone, run: _Run, name: str, options: SiteOptions, plan: Plan | None
+    ranks: Ranks | Alone, run: AgreedRun, name: str, options: SiteOptions, plan: Plan | None
 ) -> Membership:
     """Collect the facts about this learner that stay fixed while it is in the run."""
     data_group = _data_group(ranks, options.same_data)
     has_ceiling = plan is not None and plan.job.optimizer == "adam"
     ceiling = run.rate_ceiling if has_ceiling else inf
-    return Membership(name, run.name, run.terms, options.leave_s, data_group, plan, ceiling)
+    return Membership(
+        name=name,
+        run=run.name,
+        terms=run.terms,
+        leave_s=options.leave_s,
+        data_group=data_group,
+        plan=plan,
+        rate_ceiling=ceiling,
+    )
 
 
-def _scaled_steps(local: LocalModel, run: _Run, channel: Channel) -> list[ScaledSteps]:
+def _scaled_steps(local: LocalModel, run: AgreedRun, channel: Channel) -> list[ScaledSteps]:
     """For each optimizer, the object that scales its learning rate as the syncer asks."""
     return [
         ScaledSteps(optimizer, lambda: channel.progress.scaling, run.rate_ceiling)
@@ -293,24 +300,25 @@ def _hook_optimizers(
             hooks.append(optimizer.register_step_post_hook(spots.optimizer_stepped))
         for steps in scaled:
             hooks += steps.hook()
+        # Every step now waits for copies of the parameters, so those may overlap with training.
         access.overlaps = bool(optimizers)
     return hooks
 
 
-def _enter(learner: LearnerRuntime, channel: Channel, run: _Run, limit_s: float) -> None:
+def _enter(learner: LearnerRuntime, channel: Channel, run: AgreedRun, limit_s: float) -> None:
     """Enter the run, and wait until the model has every fragment. Raises JoinError."""
     why = learner.enter_run(limit_s)
     if not why:
         return
-    if channel.cause is not None:
+    if channel.cause is not None:  # one of Atoll's threads has crashed
         retryable = is_temporary(channel.cause)
-        raise _cannot_join(run.name, run.endpoint, why, retryable) from channel.cause
+        raise join_error(run.name, run.endpoint, why, retryable) from channel.cause
     if channel.over is not None and channel.over.code == SUSPENDED and site.is_supervised():
-        site.go_home(channel.over)
-    is_late = channel.over is None
+        site.go_home(channel.over)  # exits, and tells the supervisor not to restart this site
+    is_late = channel.over is None  # otherwise the syncer has refused this site
     if is_late:
         why += f" (gave up after {limit_s:g} s)"
-    error = _cannot_join(run.name, run.endpoint, why, retryable=is_late)
+    error = join_error(run.name, run.endpoint, why, retryable=is_late)
     error.encoded_problem = channel.over.encoded_problem if channel.over else ""
     raise error from None
 
@@ -330,7 +338,7 @@ def _closing_on_error(learner: LearnerRuntime) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        learner.close(0.0, "it couldn't join", is_done=False)
+        learner.close(limit_s=0.0, why="it couldn't join", is_done=False)
         raise
 
 
@@ -367,80 +375,7 @@ def endpoint_to(invite: str | Path | Invite, options: SiteOptions, name: str = "
         raise JoinError(str(error), is_temporary(error)) from None
 
 
-# ---------------------------------------------------------------- what to merge
-
-
-@dataclass(frozen=True, slots=True)
-class LocalModel:
-    """The model, optimizers and tokenizer that this process passed to `join`."""
-
-    model: nn.Module | None
-    optimizers: Sequence[torch.optim.Optimizer]
-    params: Mapping[str, Tensor] | None
-    tokenizer: Any
-    engine: Any = None
-    """The DeepSpeed engine, if its optimizer trains a copy of the weights."""
-
-    def inside_deepspeed(self) -> LocalModel:
-        """Return a copy that has the module inside a DeepSpeed engine as its model. If the engine
-        trains its own copy of the weights, its optimizer also replaces the given ones.
-        """
-        engine, model = engine_of(self.merged().values()), self.model
-        if type(model).__name__ == "DeepSpeedEngine":
-            model = model.module  # type: ignore[assignment,union-attr]
-        optimizers = self.optimizers if engine is None else [ZeroSteps.of(engine)]
-        return replace(self, model=model, optimizers=optimizers, engine=engine)
-
-    def weights(self) -> Weights:
-        """Where this process keeps the values to merge."""
-        if self.engine is not None:
-            return ZeroWeights(self.tensors(), self.engine)
-        return Weights(self.tensors(), self.model)
-
-    def frozen(self) -> Mapping[str, Tensor]:
-        """The tensors that aren't merged, but have to be the same at every site."""
-        return {} if self.model is None or self.params is not None else describe(self.model).frozen
-
-    def merged(self) -> Mapping[str, Tensor]:
-        """The tensors to merge, under the names that the script gave them."""
-        if self.params is not None:
-            return self.params
-        if self.model is not None:
-            return dict(self.model.named_parameters())
-        raise JoinError("there is nothing to merge: pass a model, or params={name: tensor}")
-
-    def tensors(self) -> Mapping[str, Tensor]:
-        """The tensors to merge, under the names that the run uses."""
-        if self.params is not None:
-            return canonical_tensors(self.params)
-        assert self.model is not None, "one of the two is given"
-        return tensors_of(self.model)
-
-    def layout(self, terms: RunTerms, embeddings: Sequence[str]) -> Layout:
-        """The layout of the whole model, even if this process only has a shard. The digests of
-        frozen tensors are left blank.
-        """
-        if self.params is not None:
-            return Layout.from_tensors(self.params, terms.protocol.P, embeddings)
-        assert self.model is not None, "one of the two is given"
-        specs, blank = describe(self.model).specs, dict.fromkeys(self.frozen(), "")
-        return Layout.from_specs(specs, terms.protocol.P, blank)
-
-
-def unwrapped(
-    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None,
-) -> Sequence[torch.optim.Optimizer]:
-    """Return the optimizers as a sequence, without wrappers such as accelerate's and
-    Lightning's.
-    """
-    if optimizer is None:
-        return ()
-    found = []
-    optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
-    for given in optimizers:
-        inner = getattr(given, "optimizer", None)  # accelerate and Lightning wrap it like this
-        found.append(given if inner is None or inner.state is not given.state else inner)
-    return found
+# ---------------------------------------------------------------- checks before connecting
 
 
 def _check_setup_and_name(ranks: Ranks | Alone, local: LocalModel, given_name: str) -> str:
@@ -485,136 +420,6 @@ def _host_name() -> str:
     return re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname())[:LONGEST_NAME] or "learner"
 
 
-def _refuse_different_model(
-    layout: Layout, dtypes: Mapping[str, str], first_layout: Layout, first_dtypes: Mapping[str, str]
-) -> None:
-    """Raise JoinError if this process has a different model than the first one."""
-    difference = first_difference(layout, first_layout, ("this process", "rank 0"))
-    if difference is None:
-        for name, dtype in dtypes.items():
-            if dtype != first_dtypes[name]:
-                difference = f"{name} is {dtype} in this process and {first_dtypes[name]} in rank 0"
-    if difference is not None:
-        raise JoinError(
-            f"this process has a different model than rank 0: {difference}. Every process needs "
-            "the whole model, either replicated or sharded. Pipeline parallelism isn't supported"
-        )
-
-
-# ---------------------------------------------------------------- the run
-
-
-@dataclass(frozen=True, slots=True)
-class _Run:
-    """The run to join. Only the first process has an `endpoint`, and the model's `files`."""
-
-    name: str
-    run_id: str
-    endpoint: Endpoint | None
-    terms: RunTerms
-    layout: Layout
-    files: ModelFiles
-    rate_ceiling: float
-    """The highest learning rate to which the run's factor may raise Adam's (`scaled_steps.py`)."""
-
-
-def _agree_on_run(
-    ranks: Ranks | Alone, local: LocalModel, endpoint: Endpoint | None, until_s: float
-) -> _Run:
-    """Get the run's settings, and make sure that every process has the run's layout."""
-
-    def ask_for_terms() -> object:
-        if endpoint is None:
-            return None
-        with _contact(endpoint, until_s) as syncer:
-            # We can't tell which plain tensors are embeddings, so ask the run's layout.
-            theirs = None if local.params is None else syncer.layout()
-            specs = () if theirs is None else theirs.tensors
-            embeddings = [spec.name for spec in specs if spec.kind == "embedding"]
-            numel = sum(prod(shape_of(tensor)) for tensor in local.tensors().values())
-            terms = syncer.terms().for_model(numel)
-            return msgspec.to_builtins((endpoint.run, endpoint.run_id, terms, embeddings))
-
-    def lay_out() -> Layout:
-        for name, tensor in local.tensors().items():
-            if tensor.is_meta:
-                raise JoinError(
-                    f"{name} is on the meta device and has no values: call "
-                    "model.to_empty(device=...) and initialise or load the weights first"
-                )
-        return replace(local.layout(terms, embeddings), tile_numel=terms.tile_numel)
-
-    def send_layout() -> tuple[dict[str, str], ModelFiles]:
-        if endpoint is None:
-            return {}, ModelFiles()
-        with _contact(endpoint, until_s) as syncer:
-            theirs = syncer.agree(layout)
-            files = files_of(local.model, local.tensors(), local.tokenizer)
-            wrong = terms.conventions and files.misfit(terms.conventions)
-            if terms.conventions is None or wrong:
-                syncer.send_model_files(files)
-            if wrong:  # raise even if the syncer didn't refuse the files
-                raise LinkError(wrong, retryable=False)
-        return dict(theirs.frozen_digests), files
-
-    answer = ranks.exchange(ranks.agreed(ask_for_terms))[0]
-    name, run_id, terms, embeddings = msgspec.convert(answer, tuple[str, str, RunTerms, list[str]])
-    layout = ranks.agreed(lay_out)
-    dtypes = {name: str(tensor.dtype) for name, tensor in local.tensors().items()}
-    described = ranks.exchange([layout.fingerprint(), dtypes])
-    if any(description != described[0] for description in described):
-        first_layout = Layout.from_dict(ranks.exchange(layout.to_dict())[0])
-        ranks.agreed(lambda: _refuse_different_model(layout, dtypes, first_layout, described[0][1]))
-    layout = replace(layout, frozen_digests=_digests(ranks, local.frozen()))
-    frozen, files = ranks.agreed(send_layout)
-    layout = replace(layout, frozen_digests=ranks.exchange(frozen)[0])
-    ceiling = inf if terms.is_factor_fixed else rate_ceiling(layout)
-    return _Run(name, run_id, endpoint, terms, layout, files, ceiling)
-
-
-def _digests(ranks: Ranks | Alone, frozen: Mapping[str, Tensor]) -> dict[str, str]:
-    """Compute the digests of the frozen tensors. A base model is large, so the processes divide the
-    tensors among themselves.
-    """
-
-    def own_digests() -> dict[str, str]:
-        own = {}
-        for number, (name, tensor) in enumerate(frozen.items()):
-            is_my_turn = number % ranks.size == ranks.rank
-            found = digest(name, tensor, is_my_turn)  # all have to call it, to gather the tensor
-            if is_my_turn:
-                own[name] = found
-        return own
-
-    by_name = ChainMap(*ranks.exchange(ranks.agreed(own_digests)))
-    return {name: by_name[name] for name in frozen}
-
-
-@contextmanager
-def _contact(endpoint: Endpoint, until_s: float) -> Iterator[FirstContact]:
-    """A connection to the syncer. Errors inside the block become a JoinError."""
-    try:
-        with closing(FirstContact(endpoint, until_s)) as syncer:
-            yield syncer
-    except (LinkError, ValueError) as error:
-        raise _cannot_join(endpoint.run, endpoint, error) from None
-
-
-def _cannot_join(
-    run: str, endpoint: Endpoint | None, why: str | Exception, retryable: bool = False
-) -> JoinError:
-    """Build the JoinError to raise. It names the run, the address and the fix, if known."""
-    # The message of a broken link already has the address.
-    at = "" if endpoint is None or isinstance(why, LinkBrokenError) else f" at {endpoint}"
-    if isinstance(why, Exception):
-        retryable = is_temporary(why)
-    if isinstance(why, LinkBrokenError) and not (endpoint and endpoint.store):
-        why = explain(problems.SyncerUnreachable(str(why)), site.audience())
-    elif isinstance(why, RefusedError) and why.status == 401:
-        why = OTHER_INVITE
-    return JoinError(f"can't join run {run!r}{at}: {why}", retryable)
-
-
 # ---------------------------------------------------------------- this process
 
 
@@ -635,11 +440,12 @@ def _were_replaced(own_norms: Mapping[str, Tensor], weights: Weights) -> bool:
     )
 
 
-def _start_of(ranks: Ranks | Alone, local: LocalModel, run: _Run, weights: Weights) -> Start:
+def _start_of(ranks: Ranks | Alone, local: LocalModel, run: AgreedRun, weights: Weights) -> Start:
     """Decide whether this site's weights are freshly initialised or pretrained. The syncer can't
     wait to see for itself: on a slow link, the initial weights only arrive after much of the
     training.
     """
+    # The tensors whose values aren't all equal, in any process. A fresh norm layer's are equal.
     varied = set().union(*ranks.exchange(sorted(varied_among(weights))))
     if run.terms.start == "auto" and was_loaded_by_name(local.model):
         return "trained"
@@ -649,7 +455,7 @@ def _start_of(ranks: Ranks | Alone, local: LocalModel, run: _Run, weights: Weigh
 def _make_processes(
     ranks: Ranks | Alone,
     local: LocalModel,
-    run: _Run,
+    run: AgreedRun,
     name: str,
     options: SiteOptions,
     plan: Plan | None,
@@ -681,17 +487,25 @@ def _make_processes(
         is_reinforcement = run.terms.job.training == "reinforcement"
         training = kind_of_training(start, local.optimizers, plan, is_reinforcement)
         driver = LearnerDriver(run.endpoint, run.terms, options, operations, channel)
-        driver.newest.update(saved)
+        driver.newest.update(saved)  # so that only the changes since then are downloaded
         # Starting a site by hand resumes a suspended run. Under `atoll up` it doesn't, because the
         # site may only be starting late.
-        driver.tell(JoinAsked(process, plan, not saved, training, resumes=not site.is_under_up()))
+        driver.tell(
+            JoinAsked(
+                process,
+                plan,
+                may_use_own=not saved,
+                training=training,
+                resumes=not site.is_under_up(),
+            )
+        )
     if isinstance(ranks, Alone):
         assert driver is not None, "the first process talks to the syncer"
         return OneProcess(operations, driver)
     return Together(ranks, operations, channel, driver)
 
 
-def _claims_of(run: _Run, name: str, local: LocalModel) -> set[object]:
+def _claims_of(run: AgreedRun, name: str, local: LocalModel) -> set[object]:
     """What this learner can't share with another in this process: its name and its parameters."""
     claims: set[object] = {(run.run_id, name), *addresses_of(local.merged().values())}
     claims.discard(0)  # the address of every empty shard
@@ -714,8 +528,11 @@ def _close_earlier_learners(claims: set[object]) -> None:
 def _data_group(ranks: Ranks | Alone, same_data: dist.ProcessGroup | None) -> DataGroup:
     """Which part of the data this process trains on. Only one process per part counts tokens."""
     peers = [ranks.rank] if same_data is None else dist.get_process_group_ranks(same_data)
-    groups = sorted(set(ranks.exchange(min(peers))))
-    return DataGroup(groups.index(min(peers)), len(groups), min(peers) == ranks.rank)
+    leader = min(peers)  # a group is identified by its lowest rank
+    leaders = sorted(set(ranks.exchange(leader)))
+    return DataGroup(
+        group=leaders.index(leader), num_groups=len(leaders), counts_tokens=leader == ranks.rank
+    )
 
 
 def _seed_the_process(who: Membership, incarnation: int) -> None:

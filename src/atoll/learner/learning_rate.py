@@ -70,22 +70,38 @@ def lr_by_progress(scheduler: Any, num_steps: float) -> bool:
         )
         return False
 
-    def at(fn: Callable[[int], float]) -> Callable[[int], float]:
-        return lr_lambda(lambda share: fn(int(share * num_steps)))
-
-    def step(own: Callable[[Any], None], self: Any, *_args: object, **_options: object) -> None:
-        # Some schedulers raise an error beyond their last step.
-        for _ in range(getattr(self, counter), int(min(num_steps - 1, _progress() * num_steps))):
-            own(self)
-
     if isinstance(scheduler, LambdaLR):
-        scheduler.lr_lambdas = [at(fn) for fn in scheduler.lr_lambdas]
-    else:  # a subclass, because an attribute would become part of the scheduler's saved state
-        kind = type(scheduler)
-        attributes = {"__module__": kind.__module__, "__doc__": kind.__doc__}
-        scheduler.__class__ = type(kind.__name__, (kind,), attributes)
-        wrap(type(scheduler), "step", step)
+        scheduler.lr_lambdas = [_by_progress(fn, num_steps) for fn in scheduler.lr_lambdas]
+    else:
+        _make_step_catch_up(scheduler, counter, num_steps)
+    # Step once, to apply the learning rate for the run's current progress.
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about a step before the optimizer's
         scheduler.step()
     return True
+
+
+def _by_progress(fn: Callable[[int], float], num_steps: float) -> Callable[[int], float]:
+    """Make a `LambdaLR` function ignore its step, and use `progress * num_steps` instead."""
+    return lr_lambda(lambda progress: fn(int(progress * num_steps)))
+
+
+def _make_step_catch_up(scheduler: Any, counter: str, num_steps: float) -> None:
+    """Patch `scheduler.step`, so that it steps as often as needed to reach the run's progress.
+    `counter` is the attribute in which the scheduler counts its steps.
+    """
+
+    def step(
+        original: Callable[[Any], None], self: Any, *_args: object, **_options: object
+    ) -> None:
+        # Stop one short of the end, because some schedulers raise an error beyond their last step.
+        target = int(min(num_steps - 1, _progress() * num_steps))
+        for _ in range(getattr(self, counter), target):
+            original(self)
+
+    # Patch a new subclass with the same name. Patching the class would affect other schedulers, and
+    # an attribute of the instance would become part of its saved state.
+    kind = type(scheduler)
+    attributes = {"__module__": kind.__module__, "__doc__": kind.__doc__}
+    scheduler.__class__ = type(kind.__name__, (kind,), attributes)
+    wrap(type(scheduler), "step", step)

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -36,7 +36,22 @@ from atoll.tensors.describe import describe, place_of
 _HALF_DTYPES: Mapping[torch.dtype, Dtype] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _IN_HUB_CACHE = re.compile(r"/models--([^/]+)/snapshots/\w+/?\Z")
 
+_TEXT_SUFFIXES = (".json", ".txt", ".jinja")
+
+_StateByFolder = dict[str, Mapping[str, Tensor]]
+"""The state dict that a library would save in each subfolder. The key "" is the top folder."""
+
 log = logging.getLogger("atoll.learner")
+
+
+class _Saved(NamedTuple):
+    """What a library would save for a model."""
+
+    texts: dict[str, str]
+    """The content of each config or tokenizer file, by relative path."""
+    states: _StateByFolder
+    name_or_path: str
+    """Where the model was loaded from; empty if that is unknown."""
 
 
 def files_of(
@@ -73,47 +88,66 @@ def _library_files(
         files = getattr(module, "model_files", None)
         if isinstance(files, ModelFiles):
             return files  # the built-in model, which has no library
-    inner: Any = next((module for module in modules if _can_save(module)), None)
+    # The library's model may be inside a wrapper, such as DDP or a LightningModule. If the wrapper
+    # adds parameters of its own, the library couldn't load the whole export.
+    inner = next((module for module in modules if _can_save(module)), None)
     if model is None or inner is None or _num_parameters(inner) < _num_parameters(model):
         return ModelFiles()
+    saved = _save_without_weights(inner, tokenizer)
+    texts = _acceptable_to_syncer(saved.texts)
+    # An adapter is exported without its base model. Any other export has the frozen tensors too.
+    is_adapter = "adapter_config.json" in texts
+    frozen = {} if is_adapter else describe(model).frozen
+    names, folders = _saved_names({**frozen, **tensors}, saved.states)
+    return ModelFiles(texts=texts, names=names, folders=folders, base=_hub_name(saved.name_or_path))
+
+
+def _save_without_weights(model: Any, tokenizer: Any) -> _Saved:
+    """Have the library save its config and tokenizer in a temporary folder, and read the files."""
     with tempfile.TemporaryDirectory() as temporary:
         out = Path(temporary)
-        stored: dict[str, Mapping[str, Tensor]] = {}
-        if _is_sentence_model(inner):
-            stored = _save_sentence_layers(inner, out)
-            inner, tokenizer = inner[0].auto_model, getattr(inner[0], "processor", tokenizer)
-        save_configs = _save_diffusers_configs if _is_diffusers_model(inner) else _save_configs
-        stored[""] = save_configs(inner, out)
+        states: _StateByFolder = {}
+        if _is_sentence_model(model):
+            # Its first layer holds a transformers model and its tokenizer, which go into the top
+            # folder like any others. The other layers, such as pooling, get subfolders.
+            states = _save_sentence_layers(model, out)
+            first_layer = model[0]
+            model = first_layer.auto_model
+            tokenizer = getattr(first_layer, "processor", tokenizer)
+        if _is_diffusers_model(model):
+            states[""] = _save_diffusers_configs(model, out)
+        else:
+            states[""] = _save_configs(model, out)
         if tokenizer is not None:
             with _optional("the tokenizer"):
                 tokenizer.save_pretrained(out)
-        found = [path for path in out.rglob("*") if path.suffix in (".json", ".txt", ".jinja")]
         texts = {
             path.relative_to(out).as_posix(): path.read_text(encoding="utf-8")
-            for path in found
-            if path.parent == out or path.parent.name in stored
+            for path in out.rglob("*")
+            if path.suffix in _TEXT_SUFFIXES and (path.parent == out or path.parent.name in states)
         }
-    texts = _acceptable_to_syncer(texts)
-    frozen = {} if "adapter_config.json" in texts else describe(model).frozen
-    names, folders = _saved_names({**frozen, **tensors}, stored)
-    return ModelFiles(texts, names, folders, _hub_name(getattr(inner, "name_or_path", "")))
+    return _Saved(texts, states, getattr(model, "name_or_path", ""))
 
 
 def _saved_names(
-    tensors: Mapping[str, Tensor], stored: Mapping[str, Mapping[str, Tensor]]
+    tensors: Mapping[str, Tensor], states: _StateByFolder
 ) -> tuple[dict[str, str], dict[str, str]]:
-    """Match the run's `tensors` with the library's state dicts, which `stored` has by subfolder.
+    """Find the run's `tensors` in the library's state dicts, by their addresses in memory.
 
     Returns the library's name for each tensor that it names differently, and the subfolder of each
     tensor that it saves in one.
     """
-    places: dict[int, tuple[str, str]] = {}
-    for folder, state in stored.items():
-        for name, tensor in state.items():
-            places.setdefault(place_of(tensor), (folder, name))
-    placed = {name: places.get(place_of(tensor), ("", name)) for name, tensor in tensors.items()}
-    names = {name: theirs for name, (_, theirs) in placed.items() if theirs != name}
-    folders = {name: folder for name, (folder, _) in placed.items() if folder}
+    by_address: dict[int, tuple[str, str]] = {}
+    for folder, state in states.items():
+        for saved_name, tensor in state.items():
+            by_address.setdefault(place_of(tensor), (folder, saved_name))  # tied: the first wins
+    names, folders = {}, {}
+    for name, tensor in tensors.items():
+        folder, saved_name = by_address.get(place_of(tensor), ("", name))
+        if saved_name != name:
+            names[name] = saved_name
+        if folder:
+            folders[name] = folder
     return names, folders
 
 
@@ -128,7 +162,7 @@ def _acceptable_to_syncer(texts: Mapping[str, str]) -> dict[str, str]:
             body = msgspec.json.encode(ModelFiles({name: texts[name]}))
             if len(body) > room_bytes:
                 raise ValueError("it is too large")
-            model_files_in(body)
+            model_files_in(body)  # the syncer's own check, which raises for an invalid file
             accepted[name] = texts[name]
             room_bytes -= len(body)
     return accepted
@@ -148,9 +182,10 @@ def _save_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
         stored = get_peft_model_state_dict(model, stored, adapter, save_embedding_layers=False)
         if is_wrapper:
             model = model.get_base_model()
-        else:
+        else:  # use the names that the wrapper would have given
             stored = {f"base_model.model.{name}": tensor for name, tensor in stored.items()}
     if _is_a(model, "PreTrainedModel"):  # adapters too: the base config gives the number of labels
+        # `fully_shard` has renamed the class, as to FSDPLlamaForCausalLM.
         model.config.architectures = [type(model).__name__.removeprefix("FSDP")]
         model.config.save_pretrained(out)
         if getattr(model, "generation_config", None) is not None:
@@ -177,12 +212,12 @@ def _save_diffusers_configs(model: Any, out: Path) -> Mapping[str, Tensor]:
     return {f"{part}.{name}": tensor for name, tensor in stored.items()}
 
 
-def _save_sentence_layers(model: Any, out: Path) -> dict[str, Mapping[str, Tensor]]:
+def _save_sentence_layers(model: Any, out: Path) -> _StateByFolder:
     """Write the config files of a sentence-transformers model to `out`. Its own `save` would also
     write all weights. Returns the state dict of each layer, by subfolder.
     """
     layers = []
-    stored: dict[str, Mapping[str, Tensor]] = {}
+    stored: _StateByFolder = {}
     for number, (name, layer) in enumerate(model.named_children()):
         folder = f"{number}_{type(layer).__name__}" if number else ""
         (out / folder).mkdir(exist_ok=True)

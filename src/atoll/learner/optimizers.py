@@ -100,6 +100,7 @@ class CopySearch:
         ]
         self._optimizers = (*optimizers, *wrapped)
         self._distances = DeviceScalars()
+        """The distances that are on their way from the GPU, each keyed by its error message."""
 
     def stepped(self, step: int) -> None:
         """Call this after each step, counted from 1. Raises when copies are found."""
@@ -148,14 +149,15 @@ def _distances(optimizer: Optimizer) -> dict[str, Tensor]:
         weights = _sample(shard)
         for key, state in optimizer.state[parameter].items():
             value = local_shard(state) if isinstance(state, Tensor) else state
-            # some libraries have their own quantized tensors, which can't be sliced
-            if type(value) is Tensor and value.is_floating_point() and value.dim():
-                is_alike = value.shape == shard.shape
-                # if the state is on another device, the optimizer itself waits at every step
-                stored = (
-                    _sample(value).to(weights.device) if is_alike else torch.zeros_like(weights)
-                )
-                pairs.setdefault(key, []).append((weights, stored))
+            # Exclude subclasses: some libraries have quantized tensors, which can't be sliced.
+            if type(value) is not Tensor or not value.is_floating_point() or not value.dim():
+                continue
+            if value.shape == shard.shape:
+                # Moving it may wait for a device. But then the optimizer also does, at every step.
+                stored = _sample(value).to(weights.device)
+            else:  # it is no copy, so count it as far away
+                stored = torch.zeros_like(weights)
+            pairs.setdefault(key, []).append((weights, stored))
     found = {}
     for key, samples in pairs.items():
         if key not in HARMLESS:

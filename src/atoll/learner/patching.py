@@ -30,6 +30,7 @@ def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
     def wrapped(*args: Any, **options: Any) -> Any:
         return wrapper(own, *args, **options)
 
+    # All our wrappers share one code object. If `own` is one of them, call its original instead.
     if getattr(vars(owner).get(name), "__code__", None) is wrapped.__code__:
         own = own.__wrapped__
     setattr(owner, name, wraps(own)(wrapped))
@@ -51,5 +52,7 @@ def not_copied(handle: RemovableHandle) -> RemovableHandle:
 
 
 def _reduce_without(left_out: set[int], hooks: Callable[[], Any], _protocol: int) -> Any:
+    """Tell `pickle` to rebuild a dictionary of hooks without those in `left_out`."""
     kept = [(key, hook) for key, hook in hooks().items() if key not in left_out]
+    # The class, its arguments, no state, no list items, and the dictionary's items.
     return OrderedDict, (), None, None, iter(kept)

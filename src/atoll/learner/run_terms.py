@@ -86,6 +86,7 @@ class FirstContact:
             try:
                 self._ask("PUT", LAYOUT, json.dumps(mine.to_dict()).encode())
             except RefusedError as refused:
+                # A conflict (409) means that the run has another layout, which is compared below.
                 if refused.status != 409 or self.layout() is None:
                     raise
             # Another site may have been just ahead of us, with its base model in another dtype.
@@ -114,7 +115,8 @@ class FirstContact:
     def _ask(self, method: str, what: str, body: bytes = b"") -> bytes:
         """Send a request, retrying if necessary, and return the response body."""
         request = Request(method, self.endpoint.path(what), body)
-        pause_s, said = FIRST_PAUSE_S, ""
+        pause_s = FIRST_PAUSE_S
+        last_error = ""  # only warn when the error changes
         while True:
             try:
                 return self._connection.ask(request)
@@ -124,15 +126,18 @@ class FirstContact:
                 left_s = self.until_s - time.monotonic()
                 if left_s <= 0:
                     raise
-                if str(error) != said:
-                    said = str(error)
-                    until = time.strftime("%H:%M:%S", time.localtime(time.time() + left_s))
-                    why = said
-                    if isinstance(error, LinkBrokenError) and not self.endpoint.store:
-                        why = explain(problems.SyncerUnreachable(said), site.audience())
-                    log.warning("waiting for the syncer until %s: %s", until, why)
+                if str(error) != last_error:
+                    last_error = str(error)
+                    self._warn_of_waiting(error, left_s)
             time.sleep(min(left_s, pause_s * random.uniform(0.5, 1.5)))
             pause_s = next_pause_s(pause_s, FIRST_PAUSE_S, LONGEST_PAUSE_S)
+
+    def _warn_of_waiting(self, error: LinkError, left_s: float) -> None:
+        until = time.strftime("%H:%M:%S", time.localtime(time.time() + left_s))
+        why = str(error)
+        if isinstance(error, LinkBrokenError) and not self.endpoint.store:  # add network advice
+            why = explain(problems.SyncerUnreachable(why), site.audience())
+        log.warning("waiting for the syncer until %s: %s", until, why)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +148,7 @@ class RunTerms:
     uplink: Codec = "bf16"
     """How uploaded changes are encoded. Downloaded files name their own codec."""
     tile_numel: int = TILE_NUMEL
+    """The most values in one of the files in which a fragment is transferred."""
     seed: Count = 0
     dataset_items: Count = 0
     """How many samples or streams the run file says that the sites share; 0 if it doesn't say."""
@@ -153,6 +159,7 @@ class RunTerms:
     layout: str = ""
     """The fingerprint of the run's layout; empty until a learner has sent one."""
     start: StartSetting = "auto"
+    """Whether the run starts from a new or a pretrained model; "auto" lets Atoll detect that."""
     done_before: float = 0.0
     """Above 0 if this run starts from the model of an earlier run. See `RunSettings`."""
     is_factor_fixed: bool = False
@@ -160,12 +167,15 @@ class RunTerms:
     (`scaled_steps.py`).
     """
     divide_batch: bool = True
+    """Whether Atoll may divide a job's batch among the sites."""
     has_length: bool = True
     """Whether the run file has a budget. Otherwise the sites' jobs set the length."""
     is_guest: bool = False
+    """Whether this site has joined with a guest's invite, which the run trusts less."""
     checksum_key: str = field(default="", repr=False)
     """The secret for checksums of the model's inputs (`adapter/inputs.py`). Empty for guests."""
     job: JobSettings = field(default_factory=JobSettings)
+    """The user's corrections to what Atoll guesses about a site's training."""
 
     @property
     def rules(self) -> RunRules:

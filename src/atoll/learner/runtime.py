@@ -10,7 +10,16 @@ for the network, the syncer, another learner or the GPU, until this site has no 
 on.
 
 `site.tell_supervisor` and `site.report` inform the supervisor (`atoll run`), which decides
-whether to restart this process. *Version 0* is the run's initial model.
+whether to restart this process. *Version 0* is the run's initial model. A *lease* is a range of
+samples that the syncer has assigned to this site.
+
+A loop can end in four ways, which all lead to `close`:
+
+    the run is over           `step` installs the final model, and returns False
+    a signal, as SIGTERM      `step` returns False, and `close` sends the remaining work
+    the loop ends by itself   `close` sends the remaining work
+    an exception              `exit_block` or `_close_at_exit` leaves. `_limit_after` decides
+                              whether the remaining work is safe to send
 """
 
 from __future__ import annotations
@@ -23,10 +32,10 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -48,11 +57,12 @@ from atoll.core.outcomes import (
     position_of,
 )
 from atoll.core.plans import Plan
-from atoll.core.reasons import ENDED
+from atoll.core.reasons import ENDED, Reason
 from atoll.core.received import Received
 from atoll.core.scaling import scaled_learning_rate
 from atoll.core.workload.changes import HEADING, SiteChanges, lines_of
 from atoll.core.workload.order import EpochOrder
+from atoll.learner.channel import StepReport
 from atoll.learner.data import (
     FIRST_LEASE_S,
     DataGroup,
@@ -61,7 +71,7 @@ from atoll.learner.data import (
 from atoll.learner.device_scalars import DeviceScalars, Scalar, one_number
 from atoll.learner.distributed.one_process import OneProcess
 from atoll.learner.distributed.together import Together
-from atoll.learner.driver import ALONE, StepReport
+from atoll.learner.driver import ALONE
 from atoll.learner.errors import DriverDiedError, LearnerOverError, TrainingOver
 from atoll.learner.leave_signal import LeaveSignal
 from atoll.learner.run_terms import RunTerms
@@ -170,22 +180,31 @@ class LearnerRuntime:
     ):
         self._model = processes.operations.model
         self._processes = processes
+        """Does the work at a boundary, in the same way for one process or several."""
         self._channel = processes.channel
+        """The driver's state: the run's `progress`, and whether and why the learner is `over`."""
         self._who = who
         self._spots = spots
         self._counters = Counters()
         self._scalars = DeviceScalars()
+        """The token counts and metrics that are still on their way from the GPU."""
         self._next_metrics: dict[str, Scalar] = {}
         """Metrics to report with the next step."""
         self._first_tokens: list[int] = []
+        """The token counts of the first steps, for `_refuse_running_total`."""
         self._leased: SharedSamples | None = None
         """The source of this site's leased samples; None unless the loop reads leases
         (`data.py`).
         """
         self._refused_metrics: set[str] = set()
         self._num_forks = forks.num_forks
+        """This differs from `forks.num_forks` in a forked child, such as a DataLoader's worker."""
         self._has_final_model = False
-        self._is_busy = self._is_out_of_data = self._is_exiting = False
+        self._is_busy = False
+        """True inside a `busy` block."""
+        self._is_out_of_data = False
+        self._is_exiting = False
+        """True if the exit handler closes the learner, because the script didn't."""
         self._is_in_boundary = False
         """True during a boundary, when a version may be only partly installed."""
         self.name = who.name
@@ -205,6 +224,7 @@ class LearnerRuntime:
         self.optimizers = optimizers
         """The optimizers that take the steps, without the wrappers of libraries."""
         self._has_trained = False
+        """Whether the supervisor has been told that training works (`TRAINED_STEPS`)."""
         self._printed_changes: list[str] = []
         self.has_read_assignment = False
         """Whether the script has read `Learner.assignment`. If not, its loop can't be following
@@ -266,7 +286,7 @@ class LearnerRuntime:
             else:
                 known.add(name)
                 self._next_metrics[name] = number
-                if self._has_final_model:
+                if self._has_final_model:  # no step follows, so give it to the supervisor
                     site.tell_supervisor("shown", f"{name}={float(number)}")
             if why and name not in self._refused_metrics:
                 self._refused_metrics.add(name)
@@ -281,31 +301,37 @@ class LearnerRuntime:
             return not self.is_closed and not self._processes.must_leave(self.notice.is_given)
         channel.check()
         if channel.failed and channel.over is not None:
-            outcome = outcome_of(channel.over, True, may_restart=channel.over.code == NON_FINITE)
-            if isinstance(outcome, SentHome) and site.is_supervised():
-                self.close(0.0, outcome.why, is_done=False)
-                site.go_home(channel.over)
-            site.report(outcome or Crashed())
-            raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
+            self._raise_failure(channel.over)
         if self.has_ended and not (self._has_final_model or self.is_closed):
             self._has_final_model = True
             self._processes.install_final(self._report())
             channel.check()
         return False
 
+    def _raise_failure(self, why: Reason) -> NoReturn:
+        """Tell the supervisor whether a restart may help, and end the loop with an error."""
+        outcome = outcome_of(why, failed=True, may_restart=why.code == NON_FINITE)
+        if isinstance(outcome, SentHome) and site.is_supervised():
+            # The run doesn't want this site now, as when it is suspended. Exit without a traceback.
+            self.close(limit_s=0.0, why=outcome.why, is_done=False)
+            site.go_home(why)
+        site.report(outcome or Crashed())
+        raise LearnerOverError(self.why_over, retryable=isinstance(outcome, Crashed))
+
     def _wait_while_out_of_data(self) -> None:
         """This site has trained on all of its data. Keep sending its remaining work, until the run
         is over or assigns it more data.
         """
-        channel, began_s = self._channel, time.monotonic()
+        channel = self._channel
+        began_s = time.monotonic()
         self._add_arrived(self._scalars.wait_and_take())
         self._is_out_of_data = True
         self._processes.rest(
             self._report(), lambda: not (channel.progress.must_stop and self.should_continue())
         )
-        if not (channel.progress.must_stop or channel.progress.is_over):
+        if not (channel.progress.must_stop or channel.progress.is_over):  # there is more data
             self._is_out_of_data = False
-            self._counters.stepped_s += time.monotonic() - began_s
+            self._counters.stepped_s += time.monotonic() - began_s  # the wait isn't part of a step
             self._processes.cross(self._report())
 
     def _await_version_0(self) -> None:
@@ -327,7 +353,7 @@ class LearnerRuntime:
         is_over = self._channel.progress.is_over or self.has_ended
         if is_over and not self._has_final_model:
             self._wait_for(lambda: False, math.inf)  # the core gives up if nothing arrives
-            self.should_continue()
+            self.should_continue()  # called because it installs the final model, or raises
 
     def refresh_with(self, refresh: Callable[[Sequence[str]], None]) -> None:
         """Set the callback that updates the merged tensors, if they are another framework's
@@ -376,7 +402,8 @@ class LearnerRuntime:
         counters.step += 1
         if not self._has_trained and counters.step >= TRAINED_STEPS:
             # It isn't this site's fault if nothing is merged because the syncer is away.
-            self._has_trained = bool(self._channel.progress.settled or self._channel.trouble)
+            is_work_settled = bool(self._channel.progress.settled)  # some is merged or dropped
+            self._has_trained = is_work_settled or bool(self._channel.trouble)
             if self._has_trained:
                 site.tell_supervisor("trained")
         counters.stepped_s = now_s
@@ -389,10 +416,11 @@ class LearnerRuntime:
             metrics["loss"] = loss
             if isinstance(loss, Tensor) and loss.requires_grad:
                 metrics["loss"] = loss.detach()  # don't keep the autograd graph alive
-        on_device = metrics and any(
+        on_device = any(
             isinstance(metric, Tensor) and not metric.is_cpu for metric in metrics.values()
         )
-        if type(tokens) is int and not on_device and not self._scalars:
+        are_earlier_steps_waiting = len(self._scalars) > 0
+        if type(tokens) is int and not on_device and not are_earlier_steps_waiting:
             self._add_step(tokens, metrics)
             return
         self._scalars.give({TOKENS: tokens, **metrics})
@@ -408,7 +436,8 @@ class LearnerRuntime:
         count.
         """
         tokens = round(tokens)
-        if tokens < 0 or not (tokens or self._counters.tokens):
+        has_never_had_tokens = tokens == 0 and self._counters.tokens == 0
+        if tokens < 0 or has_never_had_tokens:
             raise ValueError(
                 f"step(tokens={tokens}): a step without tokens can't be merged. Pass the total "
                 "token count across micro-batches, or applied=False for a skipped step. If you "
@@ -434,13 +463,13 @@ class LearnerRuntime:
             return self._leased
         run_order = EpochOrder(num_samples, self.run_seed)
         samples = SharedSamples(self._channel, run_order, EpochOrder(num_samples, self.data_seed))
-        num_shared = self._who.terms.dataset_items
+        num_shared = self._who.terms.dataset_items  # 0 if the run file doesn't give a size
         if num_shared not in (0, num_samples):
             log.warning(OTHER_SIZE, num_shared, num_samples)
-        elif self._channel.progress.lease_items:
+        elif self._channel.progress.lease_items:  # the size of a lease; 0 if there are no leases
             self._leased = samples
             samples.reserve(reserve)
-            self._processes.cross(self._report())
+            self._processes.cross(self._report())  # the report asks for the leases
             self._wait_for(samples.has_reserve, FIRST_LEASE_S)
         return samples
 
@@ -484,15 +513,19 @@ class LearnerRuntime:
     @contextmanager
     def merged(self, what: str = "evaluation") -> Iterator[None]:
         """Swap the merged weights into the model during this block. See `Learner.merged`."""
-        operations, run = self._processes.operations, self._channel.progress
+        operations = self._processes.operations
+        run = self._channel.progress
+        # On slow links, a round takes more than the usual H steps. Until every fragment is merged
+        # once, keep this site's own weights, rather than evaluate the untrained version 0.
         is_slow = not run.has_begun or run.sync_interval > self._who.terms.protocol.H
         is_untrained = min(operations.versions) == 0 and not run.is_over
         with self.busy(what):
-            operations.settle()
-            with (
-                nullcontext() if is_slow and is_untrained else self._model.showing(operations.shard)
-            ):
+            operations.settle()  # wait until the host's copy has the installed versions
+            if is_slow and is_untrained:
                 yield
+            else:
+                with self._model.use_published(operations.shard):
+                    yield
 
     def keep_alive(self) -> None:
         """Record a sign of life, so that a long pause isn't taken for a hang."""
@@ -520,11 +553,14 @@ class LearnerRuntime:
         """
         run, counters = self._channel.progress, self._counters
         if run.budget > 0:
+            # Add the steps that the syncer hasn't counted yet to both the work and the budget, so
+            # that the result stays below 1: 600 of 1,000 steps and 50 more give 650 / 1,050.
             own = max(0, counters.step - run.done_step) * run.step_share
             share = (run.done + own) / (1 + own)
-            went_back = run.merged < counters.merged or run.budget > counters.budget
+            # Progress may only decrease after a rollback, or if the run was made longer.
+            may_decrease = run.merged < counters.merged or run.budget > counters.budget
             counters.merged, counters.budget = run.merged, run.budget
-            counters.progress = share if went_back else max(counters.progress, share)
+            counters.progress = share if may_decrease else max(counters.progress, share)
         return counters.progress
 
     def read_assignment(self) -> Assignment:
@@ -534,8 +570,10 @@ class LearnerRuntime:
 
     def scaled(self, rate: float, beta1: float = 0.9) -> tuple[float, float]:
         """Apply the run's current scaling to a learning rate and to Adam's beta1."""
-        factor, power, limit, _ = self._channel.progress.scaling
-        return scaled_learning_rate(min(rate, limit), factor, self._who.rate_ceiling), beta1**power
+        scaling = self._channel.progress.scaling
+        limited = min(rate, scaling.learning_rate_limit)
+        scaled_rate = scaled_learning_rate(limited, scaling.rate_factor, self._who.rate_ceiling)
+        return scaled_rate, beta1**scaling.momentum_power
 
     @property
     def terms(self) -> RunTerms:
@@ -632,8 +670,8 @@ class LearnerRuntime:
             why = self._processes.wait_until_joined(limit_s)
         finally:
             if why:
-                self.close(0.0, "it couldn't join", is_done=False)
-        if not why and self.why_over:
+                self.close(limit_s=0.0, why="it couldn't join", is_done=False)
+        if not why and self.why_over:  # the run had already ended
             self._processes.install_final(self._report())
         return why
 
@@ -649,7 +687,11 @@ class LearnerRuntime:
         *,
         is_done: bool = True,
     ) -> None:
-        """Send any remaining work and leave the run. See `Learner.close` for the arguments."""
+        """Send any remaining work and leave the run.
+
+        `limit_s` is how long sending may take: None for as long as the link needs, and 0 to send
+        nothing. Pass `is_done=False` if the run should expect this learner to come back.
+        """
         if self.is_closed or forks.num_forks != self._num_forks:
             return
         if is_done and limit_s is None:
@@ -657,7 +699,7 @@ class LearnerRuntime:
                 self._await_version_0()
                 self._await_final_model()
             except BaseException:
-                self.close(0.0, why, is_done=False)
+                self.close(limit_s=0.0, why=why, is_done=False)
                 raise
         self.is_closed = True
         has_loop_ended = is_done and not (self.why_over or self.notice.is_given)
@@ -670,6 +712,7 @@ class LearnerRuntime:
     def _leave(self, limit_s: float | None, why: str, is_done: bool) -> None:
         """Send the remaining work if there is time, stop the threads, and release the model."""
         processes = self._processes
+        # In an orderly leave, all of the site's processes come here, so they can act together.
         is_orderly = limit_s is None or limit_s > 0
         if limit_s is None:
             limit_s = self._sending_s()
@@ -679,22 +722,23 @@ class LearnerRuntime:
         try:
             if is_orderly and not self.why_over and self.were_weights_replaced:
                 log.warning(NOT_TRAINED, self.name)
-                self._tell(ev.LeaveAsked(why, 0.0, is_done))
+                self._tell(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
                 limit_s = 0.0
             if is_orderly:  # even if no time is left, because other processes are waiting
                 self._add_arrived(self._scalars.wait_and_take())
                 processes.leave(self._report(), ev.LeaveAsked(why, limit_s, is_done))
             if is_done or is_orderly:
-                processes.say_goodbye()
+                processes.say_goodbye()  # or the other processes take this exit for a crash
         finally:  # even after Ctrl-C
-            self._tell(ev.LeaveAsked(why, 0.0, is_done))  # leave now, even mid-upload
+            # If the driver is still running, make it leave now, even in the middle of an upload.
+            self._tell(ev.LeaveAsked(why, limit_s=0.0, is_done=is_done))
             processes.stop(GOODBYE_S, is_in_order=limit_s > 0)
-            self._model.before_writing()
+            self._model.before_writing()  # a GPU copy may still be reading the parameters
             self._model.release()
             if self.has_ended:
                 # `atoll down` uses the model's copy if the syncer's disk is lost.
                 processes.operations.saved.finish(keeps=site.is_under_up())
-            self.notice.forget()
+            self.notice.forget()  # restore the script's own signal handlers
             if self.has_ended:
                 site.report(RunEnded())
             site.tell_supervisor("left")
@@ -711,10 +755,12 @@ class LearnerRuntime:
         if has_ended_itself:
             # A script may catch an error and then exit. So the loop has only certainly finished if
             # the script itself called `close`.
-            site.report(self.part_done(error is None and not self._is_exiting, position))
+            is_certain = error is None and not self._is_exiting
+            site.report(self.part_done(is_certain, position))
         elif self.notice.is_given:
             site.report(Preempted())
         elif not (self.why_over or PEER_IS_GONE.search(repr(error))):
+            # Only report this process's own crash, and not one that another's death has caused.
             site.report(Crashed(position))
 
     def part_done(self, is_certain: bool = True, position: str = "") -> PartDone:
@@ -729,13 +775,13 @@ class LearnerRuntime:
         processes may be gone. Ctrl-C by itself doesn't corrupt the work.
         """
         failed = error is not None and not isinstance(error, KeyboardInterrupt)
-        return (
-            0.0 if failed or self._is_in_boundary or not self._processes.can_leave_alone else None
-        )
+        can_send = not failed and not self._is_in_boundary and self._processes.can_leave_alone
+        return None if can_send else 0.0
 
     def _close_at_exit(self) -> None:
         """The exit handler, for a script that ends without calling `close`."""
-        error, self._is_exiting = getattr(sys, "last_value", None), True
+        self._is_exiting = True
+        error = getattr(sys, "last_value", None)  # the uncaught exception, if there was one
         self.close(self._limit_after(error), "the process is exiting", is_done=error is None)
 
     def exit_block(self, error: BaseException | None) -> bool:

@@ -67,6 +67,12 @@ def kind_of_training(
 
     `is_reinforcement` is what the run's settings say. It only matters for a site without a plan,
     because a plan's assignment already accounts for the settings.
+
+        NEW_MODEL   random initial weights
+        NEW_GAME    the same with several optimizers, as in a GAN
+        REWARDS     a pretrained model whose learning rate must stay, as in reinforcement learning
+        FINE_TUNE   a pretrained model, with one optimizer for which scaling is known to work
+        UNCHECKED   a pretrained model with any other optimizers
     """
     names = list(map(_name_of, optimizers))
     if start == "new":
@@ -82,6 +88,7 @@ def kind_of_training(
 
 
 def _name_of(optimizer: Optimizer) -> str:
+    """An optimizer's class name. For DeepSpeed's, it is that of the optimizer inside."""
     return getattr(optimizer, "inner_name", type(optimizer).__name__)
 
 
@@ -92,10 +99,12 @@ def rate_ceiling(layout: Layout) -> float:
     widths = []
     for tensor in layout.tensors:
         if tensor.kind == "matrix" and tensor.numel:
-            sides = (
-                tensor.shape[1:] if tensor.stacked_columns else (tensor.num_rows, tensor.row_numel)
-            )
-            shorter, longer = sorted(sides)
+            if tensor.stacked_columns:  # a stack of matrices, such as experts
+                shorter, longer = sorted(tensor.shape[1:])
+            else:
+                shorter, longer = sorted((tensor.num_rows, tensor.row_numel))
+            # A matrix's width is its shorter side. But a thin LoRA matrix of 8 x 4096 counts as
+            # 410 wide, a tenth of the layer that it adapts.
             widths.append(max(shorter, longer / ADAPTER_RATE_RATIO))
     return CEILING_TIMES_WIDTH / median(widths) if widths else math.inf
 
@@ -104,7 +113,8 @@ def with_optimizers(plan: Plan, optimizers: Sequence[Optimizer], ceiling: float)
     """Return `plan` with the kind and the learning rate of these optimizers filled in. `ceiling` is
     added to its remarks, for display.
     """
-    job, groups = plan.job, [group for each in optimizers for group in each.param_groups]
+    job = plan.job
+    groups = [group for each in optimizers for group in each.param_groups]
     if optimizers:
         # Read the default, because the groups may be in warm-up. DeepSpeed's optimizer has none.
         rate = getattr(optimizers[-1], "defaults", {}).get("lr")
@@ -153,6 +163,7 @@ class ScaledSteps:
         self._original_settings: list[tuple[dict[str, Any], str, Any]] = []
         """The parameter group, key and original value of each setting to restore after the step."""
         self._warm_steps = REWARM_STEPS
+        """The number of the next step in the warm-up. It stays at `REWARM_STEPS` afterwards."""
         self._is_checked = bool(CHECKED.fullmatch(_name_of(optimizer)))
 
     def hook(self) -> list[RemovableHandle]:
@@ -171,6 +182,9 @@ class ScaledSteps:
     def _before_step(
         self, _: Optimizer, args: tuple[Any, ...], options: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Scale the settings now or, if the step has a closure, only once that has run. The closure
+        is the script's code, which must see the original learning rate.
+        """
         # The first argument is the optimizer itself.
         closure = args[1] if len(args) == 2 else options.get("closure")
         if not callable(closure):
@@ -193,20 +207,22 @@ class ScaledSteps:
         self._warm_steps = min(REWARM_STEPS, self._warm_steps + 1)
 
     def _scale(self) -> None:
+        """Change the settings of every parameter group, until `_restore`."""
         self._restore()  # in case the last step raised
-        factor, power, limit, beta2_power = self._scaling()
+        factor, beta1_power, limit, beta2_power = self._scaling()
+        # `multiplier` lowers the learning rate: for the warm-up, and to stay below the run's limit.
         multiplier = self._warm_steps / REWARM_STEPS
         if limit < NO_LIMIT and rate_of(self._optimizer) > limit:
             multiplier *= limit / rate_of(self._optimizer)
-        if factor == power == beta2_power == multiplier == 1:
-            return
+        if factor == beta1_power == beta2_power == multiplier == 1:
+            return  # nothing to change
         for group in self._optimizer.param_groups:
             if group.get("lr") is not None:
                 ceiling = self._ceiling if _has_ceiling(group) else math.inf
                 self._change(group, "lr", _scaled(group["lr"], factor, ceiling) * multiplier)
-            if "betas" in group and power > 1:
+            if "betas" in group and beta1_power > 1:
                 beta1, *others = group["betas"]
-                self._change(group, "betas", (beta1**power, *others))
+                self._change(group, "betas", (beta1**beta1_power, *others))
             if "betas" in group and beta2_power < 1 and self._is_checked:
                 beta1, beta2 = group["betas"]
                 self._change(group, "betas", (beta1, scaled_beta2(beta2, beta2_power)))

@@ -1,9 +1,18 @@
-"""Runs the driver's uploads and downloads, in worker threads.
+"""Runs a learner's uploads and downloads, in worker threads.
 
-Each result or failure goes to the driver's inbox. These threads use neither the core nor the model:
-to get the model's values, they order a `CutOperation` from the training thread, and wait for it. A
-fragment is transferred as several files, called tiles. *Version 0* is the run's initial model,
-which one of the learners uploads.
+The *driver* (`driver.py`) is the learner's thread that talks to the syncer. It must never block, so
+it starts each transfer here, and later finds the result or the failure in its inbox. Three things
+are transferred, one fragment (a group of the model's tensors) at a time:
+
+    a pseudo-gradient, up    what training has changed. The driver's state machine retries it
+    a merged version, down   the driver's state machine retries it, from the tiles that arrived
+    version 0, up            the run's initial model, which one learner sends. Retried here
+
+A fragment travels as several files, called *tiles*. The worker threads never touch the model. To
+get its values, they queue a `CutOperation`, which copies a fragment between two training steps.
+
+An exception that isn't caught here also goes to the driver's inbox. That crashes the driver, and
+the training thread then raises an error with the same message.
 """
 
 from __future__ import annotations
@@ -15,6 +24,7 @@ from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
+from typing import NamedTuple
 
 from atoll.common.links import BadCopyError, GivenUpError, LinkError, RefusedError, is_final
 from atoll.common.links.transfer_threads import Connection
@@ -32,6 +42,7 @@ from atoll.tensors.published import TileUpdate, Update, Version
 from atoll.tensors.tile_files import TileFile
 
 INITIAL_PAUSE_S = 1.0
+"""The pause before another attempt to upload version 0."""
 POLL_S = 0.2
 
 log = logging.getLogger("atoll.learner")
@@ -56,19 +67,27 @@ class OwnFragment:
     update: Update
 
 
+class _PartialDownload(NamedTuple):
+    """The tiles that a download has received so far. They only apply to the version `base`."""
+
+    base: Version | None
+    tiles: Arrivals
+
+
 class Transfers:
-    """Runs the driver's uploads and downloads, and passes the results to `tell`."""
+    """Runs uploads and downloads. The public methods return at once, and a worker thread later
+    passes the result to `tell`, which puts it in the driver's inbox.
+    """
 
     def __init__(
         self, transport: Transport, operations: Operations, tell: Callable[[object], None]
     ):
-        self._operations, self._layout = operations, operations.model.layout
+        self._operations = operations
+        self._layout = operations.model.layout
         self._tell = tell
         self._stopped = threading.Event()
-        self._partial_downloads: dict[int, tuple[Version | None, Arrivals]] = {}
-        """For each fragment whose download failed: its base version, and the tiles that did
-        arrive.
-        """
+        self._partial_downloads: dict[int, _PartialDownload] = {}
+        """For each fragment whose last download failed, where the next attempt can continue."""
         self.saved_fragments: frozenset[int] = frozenset()
         """The fragments whose version 0 the syncer has. The driver keeps this up to date."""
         self.transport = transport
@@ -84,10 +103,11 @@ class Transfers:
         """Send a pseudo-gradient, once it is encoded. If its operation is withdrawn, stop at the
         next tile.
         """
-        again, operation.was_sent = operation.was_sent, True
+        is_retry = operation.was_sent
+        operation.was_sent = True
         self.transport.up.submit(
             lambda connection: self._tell(
-                self._upload(connection, pseudo_gradient, operation, again)
+                self._upload(connection, pseudo_gradient, operation, is_retry)
             )
         )
 
@@ -96,49 +116,60 @@ class Transfers:
         connection: Connection,
         pseudo_gradient: PseudoGradient,
         operation: CutOperation,
-        again: bool,
+        is_retry: bool,
     ) -> ev.Uploaded | ev.UploadFailed:
+        """Send the tiles. After a `final` failure, the pseudo-gradient isn't sent again."""
         try:
-            payload = self.encoded(operation)
+            payload = self.wait_for_tiles(operation)
             upload = TileUpload(
                 self._layout,
                 pseudo_gradient.fragment,
                 pseudo_gradient,
                 lambda tile: payload[tile].body,
             )
-            self.transport.upload(connection, upload, lambda: not operation.withdrawn, again)
+            self.transport.upload(
+                connection, upload, lambda: not operation.withdrawn, again=is_retry
+            )
         except NotFiniteError as error:
-            return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", True, NON_FINITE)
+            return ev.UploadFailed(
+                pseudo_gradient.id, f"not sent: {error}", final=True, code=NON_FINITE
+            )
         except ValueError as error:  # a garbled answer, not a broken model
-            return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", False)
+            return ev.UploadFailed(pseudo_gradient.id, f"not sent: {error}", final=False)
         except RefusedError as error:
-            return ev.UploadFailed(pseudo_gradient.id, error.sentence, is_final(error), error.code)
+            return ev.UploadFailed(
+                pseudo_gradient.id, error.sentence, final=is_final(error), code=error.code
+            )
         except LinkError as error:
-            return ev.UploadFailed(pseudo_gradient.id, str(error), is_final(error))
+            return ev.UploadFailed(pseudo_gradient.id, str(error), final=is_final(error))
         return ev.Uploaded(pseudo_gradient.id)
 
-    def encoded(self, operation: CutOperation) -> list[TileFile]:
-        """Wait for an operation's tiles. Raises NotFiniteError or GivenUpError."""
+    def wait_for_tiles(self, operation: CutOperation) -> list[TileFile]:
+        """Wait until a fragment is copied and encoded. Raises NotFiniteError or GivenUpError."""
         while not wait([operation.files], POLL_S).done:
             if operation.withdrawn or self._stopped.is_set():
                 raise GivenUpError("this pseudo-gradient isn't needed any more")
         return operation.files.result()
 
-    def _own_files(self, fragment: int, of_shard: bool = False) -> list[TileFile]:
-        """Copy a fragment's exact values from the model. With `of_shard`, copy the installed
-        version instead, which doesn't have this site's training since then.
+    def _copy_own_tiles(self, fragment: int, reads_installed: bool = False) -> list[TileFile]:
+        """Copy a fragment's exact values from the model, and wait for them. With `reads_installed`,
+        copy the last installed version instead, which lacks this site's training since then.
         """
-        operation = CutOperation(fragment, of_shard=of_shard)
+        operation = CutOperation(fragment, reads_installed=reads_installed)
         self._operations.order(operation)
-        files = self.encoded(operation)
-        self.transport.up.note_progress()
+        files = self.wait_for_tiles(operation)
+        self.transport.up.note_progress()  # so that `join` doesn't time out on a large model
+        # `exact` stores fp32 values as bf16 if that loses nothing.
         return [file if file.codec == "bf16" else TileFile.exact(file.values()) for file in files]
 
     # ------------------------------------------------------------ versions
 
     def fetch(self, order: fx.Fetch, base: Version | None, may_have_initial: bool) -> None:
-        """Start downloading the version in `order`, or a newer one. `may_have_initial` says that
-        training hasn't started, so the model may already hold version 0.
+        """Start downloading the version in `order`, or a newer one.
+
+        `base` is the version that this learner has, so that only the changes since then are needed.
+        None asks for a full copy. `may_have_initial` says that training hasn't started. The model
+        may then equal version 0, and tiles that match its own values needn't be downloaded.
         """
         self.transport.down.submit(
             lambda connection: self._tell(self._fetch(connection, order, base, may_have_initial))
@@ -152,35 +183,40 @@ class Transfers:
         def own_files() -> Sequence[TileFile]:
             if may_have_initial:
                 with suppress(NotFiniteError):
-                    return self._own_files(fragment)
+                    return self._copy_own_tiles(fragment)
             return ()
 
-        kept_base, kept = self._partial_downloads.pop(fragment, (None, {}))
-        kept = kept if kept_base is base else {}
+        partial = self._partial_downloads.pop(fragment, None)
+        if partial is None or partial.base is not base:
+            partial = _PartialDownload(base, tiles={})
         received_before = self.transport.num_received
         try:
+            # This skips the tiles that are in `partial.tiles`, and adds each new tile there.
             found = self.transport.fetch(
-                connection, self._layout, fragment, base, version, own_files, kept
+                connection, self._layout, fragment, base, version, own_files, partial.tiles
             )
         except LinkError as error:
-            self._partial_downloads[fragment] = base, kept
-            is_bad = isinstance(error, BadCopyError)
-            full = is_bad or (isinstance(error, RefusedError) and not error.retryable)
-            # Receiving a bad copy isn't progress, because every retry would get the same bytes.
-            has_progressed = not full and self.transport.num_received > received_before
-            return ev.FetchFailed(fragment, version, str(error), full, has_progressed)
+            self._partial_downloads[fragment] = partial
+            # After a bad copy or a permanent refusal, the same request would fail again. So ask for
+            # a full copy next time, and don't count the received bytes as progress.
+            is_refused = isinstance(error, RefusedError) and not error.retryable
+            needs_full = is_refused or isinstance(error, BadCopyError)
+            has_progressed = not needs_full and self.transport.num_received > received_before
+            return ev.FetchFailed(
+                fragment, version, str(error), full=needs_full, has_progressed=has_progressed
+            )
         if found.version < version:
             why = f"got version {found.version} instead of {version}"
-            return ev.FetchFailed(fragment, version, why, False)
+            return ev.FetchFailed(fragment, version, why, full=False)
         if found.version == version and order.digest and found.digest != order.digest:
-            return ev.FetchFailed(fragment, version, "its digest is wrong", True)
+            return ev.FetchFailed(fragment, version, "its digest is wrong", full=True)
         return FetchedVersion(fragment, found, base)
 
     # ------------------------------------------------------------ version 0
 
     def read_own(self) -> None:
-        """Start reading the model's initial weights, so that the core can compare them with version
-        0.
+        """Start reading the weights that the script has loaded. If their digest equals that of
+        version 0, the learner needn't download version 0.
         """
         self.transport.down.submit(lambda _: self._tell(ev.OwnWeightsRead(self._read_own())))
 
@@ -189,32 +225,34 @@ class Transfers:
         digests = []
         for fragment in range(self._layout.num_fragments):
             try:
-                files = self._own_files(fragment)
+                files = self._copy_own_tiles(fragment)
             except (NotFiniteError, GivenUpError):
                 return ""
             digests.append(version_digest("", [tile_digest(file.body) for file in files]))
-            update = Update(0, digests[-1], [TileUpdate(file) for file in files])
+            update = Update(
+                version=0, digest=digests[-1], tiles=[TileUpdate(full=file) for file in files]
+            )
             self._tell(OwnFragment(fragment, update))
         return digest_of_weights(digests)
 
-    def upload_initial(self, fragments: Sequence[int], of_shard: bool) -> None:
-        """Start uploading this model's weights as the run's version 0. For `of_shard`, see
-        `_own_files`.
+    def upload_initial(self, fragments: Sequence[int], reads_installed: bool) -> None:
+        """Start uploading this model's weights as the run's version 0. Pass `reads_installed` if
+        they were already installed as version 0, because the loop may have trained since.
         """
 
         def upload(connection: Connection) -> None:
             try:
                 for fragment in fragments:
                     with suppress(GivenUpError):  # another learner was faster
-                        self._upload_initial(connection, fragment, of_shard)
+                        self._upload_initial(connection, fragment, reads_installed)
             except LinkError as error:
-                self._tell(ev.InitialUploaded(str(error)))
+                self._tell(ev.InitialUploaded(why_not=str(error)))
             else:
                 self._tell(ev.InitialUploaded())
 
         self.transport.up.submit(upload)
 
-    def _upload_initial(self, connection: Connection, fragment: int, of_shard: bool) -> None:
+    def _upload_initial(self, connection: Connection, fragment: int, reads_installed: bool) -> None:
         """Upload a fragment, and retry until the syncer has it. Raises LinkError on a permanent
         error.
         """
@@ -225,13 +263,15 @@ class Transfers:
         if not is_wanted():
             return
         try:
-            bodies = [file.body for file in self._own_files(fragment, of_shard)]
+            bodies = [file.body for file in self._copy_own_tiles(fragment, reads_installed)]
         except NotFiniteError as error:
+            # This is no LinkError, so it crashes the driver, and the user sees the message.
             raise SettingsError(
                 f"{error}, so the run can't start with this model: initialise it. After "
                 "model.to_empty(...), call reset_parameters() on each layer"
             ) from None
-        upload = TileUpload(self._layout, fragment, None, bodies.__getitem__)
+        no_pseudo_gradient = None  # which makes this an upload of version 0
+        upload = TileUpload(self._layout, fragment, no_pseudo_gradient, lambda tile: bodies[tile])
         for attempt in count():
             try:
                 self.transport.upload(connection, upload, is_wanted, again=attempt > 0)

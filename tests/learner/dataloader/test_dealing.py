@@ -23,10 +23,10 @@ from atoll.core.plans import Plan
 from atoll.core.settings import ProtocolSettings
 from atoll.core.workload.leases import LeaseBook
 from atoll.core.workload.order import EpochOrder
+from atoll.learner.channel import Channel
 from atoll.learner.data import DataGroup, SharedSamples
 from atoll.learner.dataloader import sampler_hook
 from atoll.learner.dataloader.dealing import Dealer
-from atoll.learner.driver import Channel
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.unedited.guess.loop import training_sampler
 from learner.dataloader.loaders import KINDS, ROWS, loader_of, seeded

@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from atoll.learner.channel import Channel
 from atoll.learner.distributed import setup
 from atoll.learner.distributed.operations import (
     CutOperation,
@@ -21,7 +22,6 @@ from atoll.learner.distributed.operations import (
 )
 from atoll.learner.distributed.ranks import Alone
 from atoll.learner.distributed.weights import Weights
-from atoll.learner.driver import Channel
 from atoll.learner.errors import DriverDiedError, JoinError
 from atoll.tensors import Layout
 from atoll.tensors.describe import tensors_of
@@ -100,7 +100,7 @@ def cut_and_keep(tensors: dict[str, Tensor]) -> None:
         )
         assert torch.equal(holding(operations), first + 13)
         operations.settle()
-        with operations.model.showing(operations.shard):
+        with operations.model.use_published(operations.shard):
             assert torch.equal(holding(operations), first + 10)
         assert torch.equal(holding(operations), first + 13)
     assert pointers == [each.data_ptr() for each in tensors.values()]
@@ -185,8 +185,8 @@ def test_own_values_survive_a_save_inside_an_evaluation() -> None:
         at_one_boundary(operations, install(operations, torch.ones(1024)))
         operations.settle()
         tensors["w"] += 1
-        with operations.model.showing(operations.shard):
-            with operations.model.showing(operations.shard):
+        with operations.model.use_published(operations.shard):
+            with operations.model.use_published(operations.shard):
                 pass
             assert (tensors["w"] == 1).all()
         assert (tensors["w"] == 2).all()
@@ -196,9 +196,9 @@ def test_second_block_that_outlasts_the_first_ends_with_what_was_shown() -> None
     tensors = {"w": torch.full((1024,), 2.0)}
     with started(tensors) as operations, ExitStack() as first:
         with torch.inference_mode():
-            first.enter_context(operations.model.showing(operations.shard))
+            first.enter_context(operations.model.use_published(operations.shard))
         tensors["w"].fill_(7)  # a Trainer loads its best checkpoint
-        with operations.model.showing(operations.shard):
+        with operations.model.use_published(operations.shard):
             first.close()
             operations.model.release()
             assert (tensors["w"] == 2).all(), "its own work is what it sends when it leaves"
@@ -224,7 +224,7 @@ def test_saved_shard_is_only_used_if_it_is_sound(
         found = setup.saved_versions(Alone(), operations)
         assert found == ({} if harm else {0: Version(7, "digest 7")})
         assert ("downloading fragment 0 instead" in caplog.text) == bool(harm)
-        with operations.model.showing(operations.shard):
+        with operations.model.use_published(operations.shard):
             assert harm or torch.equal(holding(operations), values)
 
 

@@ -61,7 +61,7 @@ def played(folder: Path, code: str) -> tuple[ScriptLoop | None, list[bool]]:
 def test_length(tmp_path: Path, code: str, num_steps: int | None) -> None:
     loop, _ = played(tmp_path, code)
     assert loop is not None
-    assert loop.num_steps == num_steps
+    assert loop.num_iterations == num_steps
 
 
 @pytest.mark.parametrize("code", ["step()", "exec('for epoch in range(2): train()')"])

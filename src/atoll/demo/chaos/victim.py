@@ -48,7 +48,7 @@ LIES: dict[str, Callable[[Tensor], Tensor]] = {
 def lie_on_orders(orders: Path, name: str) -> None:
     """Patch this process's learner to falsify its uploads while a lie is ordered."""
     order = order_for(orders, name)
-    honest, step = Transfers.encoded, Learner.step
+    honest, step = Transfers.wait_for_tiles, Learner.step
 
     def encoded(self: Transfers, operation: CutOperation) -> list[TileFile]:
         payload, kind = honest(self, operation), kind_in(order)
@@ -59,7 +59,7 @@ def lie_on_orders(orders: Path, name: str) -> None:
     def boasting_step(self: Learner, *, tokens: Any, **more: Any) -> bool:
         return step(self, tokens=CLAIMS * tokens if kind_in(order) == "boast" else tokens, **more)
 
-    Transfers.encoded = encoded  # type: ignore[method-assign]
+    Transfers.wait_for_tiles = encoded  # type: ignore[method-assign]
     Learner.step = boasting_step  # type: ignore[method-assign]
 
 

@@ -79,8 +79,9 @@ def attach(
     """
     site = _AttachedSite(invite, name, options)
     data = Data() if loader is None else data_of(loader)
-    job = Job(data, accumulation, steps, epochs, training)
-    if job != Job():
+    job = Job(data, accumulation=accumulation, steps=steps, epochs=epochs, training=training)
+    is_described = job != Job()  # otherwise there is nothing to divide
+    if is_described:
         site.assign(job)
     learner = site.join(model, optimizer, steps_done=steps_done, tokenizer=tokenizer)
     runtime = site.runtime
@@ -89,7 +90,7 @@ def attach(
     is_list = isinstance(model, nn.ModuleList | nn.ModuleDict)  # only its modules are called
     for module in list(model.children()) if is_list else [model]:
         site.watch(module)
-    is_divided = job != Job() and site.assignment.accumulation < accumulation
+    is_divided = is_described and site.assignment.accumulation < accumulation
 
     @short_traceback
     def report_step() -> None:

@@ -37,21 +37,26 @@ class DivisionCheck:
     def __init__(self, job: Job, placeholders: Placeholders) -> None:
         self._job, self._placeholders = job, placeholders
         self._first_size: tuple[int, int] | None = None
+        """The first step's largest batch size, and the most values in one of its inputs."""
         self._num_unsliced = 0
+        """How many steps in a row had whole batches, although they should have had slices."""
 
     def stepped(self, shapes: Sequence[Size], is_sliced: bool, num_prefetched: int) -> None:
         """Check a step whose batches had these `shapes`. `is_sliced` says whether they should be
-        slices. The first step always has whole batches, so it serves as the reference.
+        slices. The first step always has whole batches, so it serves as the reference. The
+        `num_prefetched` batches that the loader drew before slicing began are whole too.
         """
         if not shapes:
             return
         # The first dimension may be the time, and the size may vary with padding, so use both.
         # Compare batches and not steps, because a loop may raise its accumulation as it warms up.
-        batch_sizes, size = [shape[0] for shape in shapes], max(shape.numel() for shape in shapes)
+        batch_sizes = [shape[0] for shape in shapes]
+        size = max(shape.numel() for shape in shapes)
         if self._first_size is None:
             self._first_size = max(batch_sizes), size
             self._check_placeholder(batch_sizes)
-        is_whole = max(batch_sizes) >= self._first_size[0] and size >= self._first_size[1]
+        first_batch_size, first_size = self._first_size
+        is_whole = max(batch_sizes) >= first_batch_size and size >= first_size
         self._num_unsliced = self._num_unsliced + 1 if is_sliced and is_whole else 0
         if self._num_unsliced == UNSLICED_STEPS + num_prefetched:
             log.warning(NOT_SLICED)
@@ -61,6 +66,8 @@ class DivisionCheck:
         training.
         """
         job = self._job
+        # The option may mean the batch size, the accumulation or their product, as stated or as
+        # observed, and for one process or for all.
         stated = job.data.batch_size, job.accumulation, job.data.batch_size * job.accumulation
         numbers = {*batch_sizes, len(batch_sizes), sum(batch_sizes), *stated}
         numbers |= {number * job.replicas for number in numbers}

@@ -19,8 +19,9 @@ from atoll.common.watcher import announce_final_loss, fetch_status, tell_done
 from atoll.core import problems
 from atoll.core.reasons import ENDED, SUSPENDED, Reason
 from atoll.learner.errors import LearnerOverError
-from atoll.learner.join import LocalModel, invite_or_default, join_with
+from atoll.learner.join import invite_or_default, join_with
 from atoll.learner.learning_rate import set_current
+from atoll.learner.local_model import LocalModel
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
 
@@ -46,11 +47,13 @@ def await_end(learner: LearnerRuntime, invite: str | Path | Invite) -> None:
             reason = Reason.of(SUSPENDED, problems.SiteSuspended(status["why"]))
             reason = reason.worded_for(site.audience())
             if site.is_supervised():
-                site.go_home(reason)
+                site.go_home(reason)  # exits, and tells `atoll run` not to restart this site
             raise LearnerOverError(str(reason))
+        # The status is empty while the syncer is unreachable. Repeat our message until it shows up.
         if status and learner.name not in status["finished"]:
             tell_done(found, learner.name, learner.num_steps)
-        announce_final_loss(found, learner.name)  # so that the syncer waits for us
+        # Promise a final evaluation, so that the syncer keeps running until we have the model.
+        announce_final_loss(found, learner.name)
         time.sleep(POLL_S)
 
 

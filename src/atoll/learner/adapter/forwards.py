@@ -47,6 +47,7 @@ class Forwards:
         self._lock = threading.Lock()
         """DataParallel calls the model in a thread for each GPU."""
         self._evaluation = ExitStack()
+        """Holds the `learner.busy` block while an evaluation is announced. `close` ends it."""
         self._tokens = 0
         """Tokens trained on in this step."""
         self.loss: Tensor | None = None
@@ -77,15 +78,17 @@ class Forwards:
                 self._evaluation.close()
                 self._tokens += num_tokens((args, kwargs))
                 self._inputs.see((args, kwargs))
+                # Take the first scalar in the output for the loss.
                 self.loss = next(
                     (tensor.detach() for tensor in tensors_in(output) if not tensor.dim()), None
                 )
-            elif self._learner.misses_steps:  # false once the pause has been announced
+            elif self._learner.misses_steps:
+                # The evaluation has lasted several steps' time, and isn't announced yet.
                 self._evaluation.enter_context(self._learner.busy("evaluation"))
 
 
 def num_tokens(batch: object) -> int:
     """A batch's token count: the size of its largest integer tensor, or else the batch size."""
     tensors = [tensor for tensor in tensors_in(batch) if tensor.dim()]
-    whole = [tensor.numel() for tensor in tensors if not tensor.is_floating_point()]
-    return max(whole or [len(tensor) for tensor in tensors], default=0)
+    integer_sizes = [tensor.numel() for tensor in tensors if not tensor.is_floating_point()]
+    return max(integer_sizes or [len(tensor) for tensor in tensors], default=0)

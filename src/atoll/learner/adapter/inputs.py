@@ -43,11 +43,13 @@ class Inputs:
         self.received = Received()
         self.prefetched_steps = 0
         """How many of the first steps may have batches from before the site joined."""
-        self._num_batches = self._num_steps = 0
+        self._num_batches = 0
+        self._num_steps = 0
         self._step_shapes: list[torch.Size] = []
         self._checksums: dict[str, Tensor] = {}
         """The checksums of windows that aren't finished, keyed by "batch number/tensor number"."""
         self._scalars = DeviceScalars()
+        """A queue of finished windows, whose checksums are being copied from the GPU."""
         self._pending: list[tuple[int, str]] = []
         """The first batch number and the salt of each window in `_scalars`."""
 
@@ -57,10 +59,11 @@ class Inputs:
         if not tensors:
             return
         self._step_shapes.append(tensors[0].shape)
-        number, self._num_batches = self._num_batches, self._num_batches + 1
+        number = self._num_batches
+        self._num_batches += 1
         if self._key and window_of(number) is not None:
-            for place, tensor in enumerate(tensors):
-                self._checksums[f"{number}/{place}"] = _checksum(tensor)
+            for index, tensor in enumerate(tensors):
+                self._checksums[f"{number}/{index}"] = _checksum(tensor)
 
     def end_step(self, salt: str = "") -> list[torch.Size]:
         """Update `received`. Returns the shape of the first input in each of the step's batches.
@@ -71,31 +74,35 @@ class Inputs:
         self._num_steps += 1
         num_samples = self._replicas * sum(shape[0] for shape in shapes)
         before = self.received
-        received = before._replace(
+        self.received = before._replace(
             num_samples=before.num_samples + num_samples,
             first_step_samples=before.first_step_samples or num_samples,
         )
         self._copy_finished_windows(salt)
         for checksums in self._scalars.take():
-            number, salt = self._pending.pop(0)
-            by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
-            batches = [tuple(value for _, value in parts) for _, parts in by_batch]
-            if is_worth_comparing(batches):
-                keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
-                received = received._replace(
-                    window=number, checksum=f"{salt}-{keyed.hexdigest()[:16]}"
-                )
-        self.received = received
+            self._record_window(checksums)
         return shapes
 
     def _copy_finished_windows(self, salt: str) -> None:
         """Start copying the checksums of each finished window from the device."""
-        for first, group in groupby(list(self._checksums), lambda name: window_of(_batch_of(name))):
-            if first is not None and first + WINDOW_BATCHES <= self._num_batches:
-                checksums = {name: self._checksums.pop(name) for name in group}
+        # `window_of` gives the number of the first batch in a batch's window.
+        by_window = groupby(list(self._checksums), lambda name: window_of(_batch_of(name)))
+        for first_batch, names in by_window:
+            if first_batch is not None and first_batch + WINDOW_BATCHES <= self._num_batches:
+                checksums = {name: self._checksums.pop(name) for name in names}
                 if self._num_steps > self.prefetched_steps:
                     self._scalars.give(checksums)
-                    self._pending.append((first, salt))
+                    self._pending.append((first_batch, salt))
+
+    def _record_window(self, checksums: Mapping[str, float]) -> None:
+        """Combine the checksums of the oldest pending window into one, and put it in `received`."""
+        first_batch, salt = self._pending.pop(0)
+        by_batch = groupby(checksums.items(), lambda item: _batch_of(item[0]))
+        batches = [tuple(value for _, value in items) for _, items in by_batch]
+        if is_worth_comparing(batches):
+            keyed = hmac.new(self._key, repr((salt, batches)).encode(), "sha256")
+            checksum = f"{salt}-{keyed.hexdigest()[:16]}"
+            self.received = self.received._replace(window=first_batch, checksum=checksum)
 
 
 def _batch_of(name: str) -> int:
@@ -111,9 +118,11 @@ def _checksum(tensor: Tensor) -> Tensor:
     """Compute a checksum in integer arithmetic, so that it is the same on every kind of device.
     Floats are first rounded to bf16, so fp32 and bf16 inputs agree too.
     """
-    values = tensor.detach().flatten()[:: tensor.numel() // MOST_VALUES | 1]
+    stride = tensor.numel() // MOST_VALUES | 1  # odd, so that it doesn't stay in a few columns
+    values = tensor.detach().flatten()[::stride]
     if values.is_floating_point():
         values = values.to(torch.bfloat16).contiguous().view(torch.int16)
+    # Weight each value with a hash of its position, so that the order matters.
     places = torch.arange(1, len(values) + 1, device=values.device) * HASH_MULTIPLIER
     return (values.long() * (places ^ (places >> 32))).sum()
 

@@ -3,7 +3,8 @@
 Sites that `atoll up` starts on the user's own machine (`here`) share a working directory. The first
 site to ask for an output folder keeps it, also after a restart. The others get a folder beside it:
 `out`, `out-b`, `out-c`. Ownership is recorded in a *claim*: a file in the directory `ATOLL_CLAIMS`,
-named after a hash of the path. Also, only the run's first site pushes to a model hub.
+named after a hash of the path. Also, only the run's first site pushes to a model hub: the others
+have the variable `site.KEEPS_OFF_HUB`.
 
 These sites also record when they write a file that looks like a config, such as `metrics.json`.
 Otherwise `atoll up` would mistake it for an edit by the user (`launcher/experiment.py`).
@@ -26,6 +27,7 @@ from atoll.common.protocol.limits import LONGEST_REMARK
 from atoll.learner.patching import wrap
 
 RESULTS = (".json", ".yaml", ".yml", ".csv", ".pt", ".pth", ".bin", ".ckpt", ".pkl")
+"""The suffixes of files for which Atoll warns if two sites write the same one."""
 WRITE_S = 5.0
 """A file that changes later than this after a command has opened it was edited by the user."""
 
@@ -41,6 +43,7 @@ log = logging.getLogger("atoll.learner")
 _moved: dict[str, str] = {}
 """For each folder that was chosen instead of the wanted one, the sentence that tells the user."""
 _remarks: list[str] = []
+"""Notes for the user about this site's output files. See `remarks`."""
 _warned_about: list[Path] = []
 """The shared file that this process has warned about, if any. It only warns once."""
 
@@ -58,11 +61,13 @@ def _claimed_folder(wanted: str) -> str:
     """Claim `wanted` and return it, or return an alternative if another site owns it."""
     if site.CLAIMS not in os.environ or "://" in wanted:
         return wanted
-    name, path = os.environ[site.NAME], Path(wanted).expanduser().resolve()
+    name = os.environ[site.NAME]
+    path = Path(wanted).expanduser().resolve()
     owner = _first_to_claim(_claim_path(path, Path(os.environ[site.CLAIMS])))
     if owner == name:
         return wanted
-    # Beside the working folder would be outside the user's project.
+    # If the script writes to the working directory itself, use a subfolder. A folder beside it
+    # would be outside the user's project.
     own = path / name if path == Path.cwd() else path.with_name(f"{path.name}-{name}")
     _moved[str(own)] = f"it writes to {os.path.relpath(own)}, because {owner} writes to {wanted}"
     return str(own)
@@ -121,11 +126,14 @@ def note_written_files() -> None:
     """
 
     def note(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            name = str(arguments[0])
+        if event != "open":
+            return
+        file, _mode, flags = arguments
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            name = str(file)
             if name.endswith((".json", ".yaml", ".yml")):
                 with suppress(OSError):  # an error here would fail the script's own call
-                    _claim_path(Path(name), claims).touch()
+                    _claim_path(Path(name), claims).touch()  # `is_result` reads this time
             if name.endswith(RESULTS):
                 warn_if_shared(name)
 
@@ -140,7 +148,8 @@ def warn_if_shared(file: str | os.PathLike[str]) -> None:
         return
     with suppress(OSError):  # an error here would fail the script's own call
         path = Path(file).resolve()
-        # Caches are shared on purpose. Like Atoll's own folders, they are hidden, or elsewhere.
+        # Caches and Atoll's own folders are shared on purpose. So only warn about a file in the
+        # working directory or under a path from the command line, and not in a hidden folder.
         roots = [Path.cwd(), *(Path(word).resolve() for word in sys.argv if word.startswith("/"))]
         below = [path.relative_to(root) for root in roots if path.is_relative_to(root)]
         if not below or any(part.startswith(".") for part in below[0].parts):

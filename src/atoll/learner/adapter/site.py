@@ -6,6 +6,9 @@ trainer builds its loop, while the model may only exist later.
 
 For a streaming dataset, each site has a *seat*: a number that decides which of the stream's samples
 it reads (`dataloader/streams.py`). For a map-style dataset, the `Dealer` chooses them.
+
+Calling `assign` is optional. Without it, the site has no *plan* (a job with its assignment), and
+keeps its own batch. The *supervisor* is `atoll run`, which restarts a crashed site.
 """
 
 from __future__ import annotations
@@ -48,9 +51,10 @@ from atoll.learner.dataloader.sampler_hook import is_stream, num_prefetched
 from atoll.learner.dataloader.streams import StreamSeat, divide_stream, seat_of
 from atoll.learner.device_scalars import Scalar
 from atoll.learner.errors import JoinError, short_traceback
-from atoll.learner.join import LocalModel, count_processes, join_with, terms_of, unwrapped
+from atoll.learner.join import count_processes, join_with, terms_of
 from atoll.learner.learner import Learner
 from atoll.learner.library import Library
+from atoll.learner.local_model import LocalModel, unwrapped
 from atoll.learner.run_terms import RunTerms
 from atoll.learner.site_options import SiteOptions
 
@@ -99,13 +103,29 @@ class Site:
         self._library = library
         self._terms: RunTerms | None = None
         """The run's settings; None until `assign` is called."""
-        self._guesses, self._placeholders = "", NO_PLACEHOLDERS
-        self._pause: ExitStack | None = None
+        self._guesses = ""
+        """For an unedited loop: what Atoll has guessed about the job, for display."""
+        self._placeholders = NO_PLACEHOLDERS
+        """What the launcher has put in for placeholders in the command, such as `{batch:8}`."""
         self._finds_loader = False
-        """Whether the dealer finds the training loader by itself."""
-        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
-        self._is_over = False
+        """Whether the dealer finds the training loader by itself, as in an unedited loop."""
         self._best_path = ""
+        """The path that was last passed to `note_best`."""
+        self._reset_loop_state()
+
+    def _reset_loop_state(self) -> None:
+        """Start counting anew. A trainer that trains twice joins twice."""
+        self._pause: ExitStack | None = None
+        """During a `pause`: the open `learner.merged()` block."""
+        self._is_over = False
+        """Whether `step` has returned False."""
+        self._num_steps = 0
+        self._num_batches = 0
+        """How often `begin_batch` was called in the current step."""
+        self._tokens = 0
+        """The tokens that `begin_batch` has counted in the current step."""
+        self._num_too_large = 0
+        """How many steps in a row had more batches than the assigned accumulation."""
 
     @property
     def has_joined(self) -> bool:
@@ -136,6 +156,7 @@ class Site:
             clipping=float(job.clipping) if 0 < job.clipping < NO_CLIPPING else 0.0,
         )
         self._placeholders = Placeholders.from_text(os.environ.get(site.MARKS, ""))
+        # `{length:N}` has shortened the training, but only a loop that Atoll can't stop needs that.
         if self._placeholders.is_shortened and not job.ends_itself:
             site.refuse(LENGTH_TWICE)
         self.assignment = assign(self.job, replace(terms.rules, placeholders=self._placeholders))
@@ -158,28 +179,35 @@ class Site:
         site, the run only trains the remaining steps. `folder` is the trainer's output folder. The
         site keeps its copy of the run's model there, unless another place is configured.
         """
-        plan = None
-        if self._terms is not None:
-            self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
-            advice = _placeholder_advice(self.job, self.assignment, self._terms.protocol.M)
-            remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
-            plan = Plan(self.job, self.assignment, remarks)
+        plan = self._make_plan(steps_done)
         self._local = LocalModel(model, unwrapped(optimizer), params, tokenizer)
         options = _with_checkpoint_in(str(folder), self._options)
         self._runtime = join_with(plan, self._local, self._invite, self._name, options)
         self.learner = Learner(self._runtime)
+        self._plan = plan or Plan()
+        self._reset_loop_state()
+
+        # Observe what the model receives. Only the first data-parallel process computes checksums.
         group = self._runtime.data_group
         key = self._runtime.terms.checksum_key if group.group == 0 else ""
         self._inputs = Inputs(key, self.job.replicas if plan else group.num_groups)
         self._forwards = Forwards(self._runtime, self._inputs)
-        self._plan = plan or Plan()
-        self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
-        self.learner.hooks.append(self._dealer)
-        self._seats: list[StreamSeat] = []
-        self._pause, self._is_over = None, False
         self._division = DivisionCheck(self._plan.job, self._placeholders)
-        self._tokens = self._num_batches = self._num_steps = self._num_too_large = 0
+
+        # Choose this site's samples.
+        self._dealer = Dealer(self._runtime, self._plan.job, self._plan.assignment)
+        self.learner.hooks.append(self._dealer)  # so that closing the learner removes it
+        self._seats: list[StreamSeat] = []
         return self.learner
+
+    def _make_plan(self, steps_done: int) -> Plan | None:
+        """The plan to send to the syncer; None without `assign`. Records `steps_done` in `job`."""
+        if self._terms is None:
+            return None
+        self.job = replace(self.job, steps_done=steps_done or self.job.steps_done)
+        advice = _placeholder_advice(self.job, self.assignment, self._terms.protocol.M)
+        remarks = Remarks(self._guesses, own_files.remarks(), advice[:LONGEST_REMARK])
+        return Plan(self.job, self.assignment, remarks)
 
     def share(self, loader: DataLoader[Any]) -> None:
         """Make the training loader yield only this site's samples, as `assignment.reading` says.
@@ -204,16 +232,18 @@ class Site:
         position itself.
         """
         seat = self._take_seat(batch_samples=1, num_ahead=0)
-        if self._plan.job.steps_done:
+        # A new seat first skips the samples that were trained before a restart.
+        if self._plan.job.steps_done:  # the trainer has already skipped them
             seat.skip = 0
         return seat.samples_of(batches)
 
     def _take_seat(self, batch_samples: int, num_ahead: int) -> StreamSeat:
         """Create the object that picks this site's samples from a new stream."""
         seat = seat_of(self._runtime, self._plan.assignment, batch_samples, num_ahead)
-        if self._num_steps:  # a new loader for another epoch
+        if self._num_steps:  # a new loader for another epoch starts at its beginning
             seat.skip = 0
         self._seats.append(seat)
+        # Skipping may take long, and mustn't look like a hang.
         self._runtime.keep_alive_by(lambda: seat.num_skipped)
         return seat
 
@@ -262,7 +292,8 @@ class Site:
         seat = self._seats[-1] if self._seats else None
         # Sites in different epochs may well have the same batches, so salt the checksums.
         shapes = self._inputs.end_step(str(seat.start if seat else self._dealer.epoch))
-        # With `share`, slices begin at once, so there is no whole step to compare with.
+        # Check that the inputs shrink when the site trains on a slice of each batch. That needs a
+        # first step with whole batches to compare with, which only an unedited loop has.
         is_sliced = self._finds_loader and self._runtime.run_progress.part != WHOLE
         self._division.stepped(shapes, is_sliced, self._dealer.num_prefetched)
         self._dealer.slicer.stepped()
@@ -279,12 +310,13 @@ class Site:
         """Raise if the trainer doesn't do what it was assigned."""
         num_batches, self._num_batches = self._num_batches, 0
         self._num_steps += 1
-        if self._terms is None:
+        if self._terms is None:  # nothing was assigned
             return
         if self._is_over:
             raise self._adapter_error("the trainer went on after `step` had returned False")
         if self._pause is not None:
             raise self._adapter_error("the trainer took a step during a `pause`")
+        # By its first step, the loop must have drawn samples from the loader given to `share`.
         must_have_read = self._num_steps == 1 and not (self._finds_loader or self.learner.why_over)
         if must_have_read and self._runtime.ignores_leases:
             raise self._adapter_error(NOT_READ)
@@ -411,11 +443,13 @@ class Site:
         the final model, or at least tell the syncer.
         """
         terms, learner = self._terms, self._runtime
+        # A run with its own budget goes on without this site, and a guest has no say in the end.
         if terms is None or terms.has_length or terms.is_guest:
             return
         if self.assignment.ends_itself and not keep_weights and count_processes() == 1:
             install_final_model(learner, self._local, self._invite, self._options)
         elif not site.is_supervised() and learner.data_group.group == 0:
+            # A supervisor would do this when the command exits.
             tell_loop_has_ended(learner, self._invite)
 
 
@@ -436,12 +470,15 @@ def _placeholder_advice(job: Job, assignment: Assignment, num_sites: int) -> str
     if site.COMMAND not in os.environ:
         return ""
     words = json.loads(os.environ[site.COMMAND])
-    if assignment.ends_itself:
+    if assignment.ends_itself:  # a script's own loop
         return for_loop(words, max(2, num_sites))
-    # With two sites, whole batches do nearly as well.
+    # A trainer: suggest dividing its batch size, if that divides the work further than dividing its
+    # accumulation has. With two sites, whole batches do nearly as well.
     may_gain = assignment.batch in ("divided", "no_divisor") and num_sites > 2
-    is_plain = job.data.num_rows and site.MARKS not in os.environ
-    if may_gain and is_plain and division_of(job.data.batch_size, num_sites) > assignment.division:
+    has_placeholders = site.MARKS in os.environ
+    if not may_gain or not job.data.num_rows or has_placeholders:
+        return ""
+    if division_of(job.data.batch_size, num_sites) > assignment.division:
         return for_trainer(words, job.data.batch_size)
     return ""
 

@@ -26,7 +26,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -69,12 +69,18 @@ class Box:
         return prod(self.shape)
 
     def num_before(self, position: int) -> int:
-        """How many of the box's values come before this position in the flattened whole tensor."""
+        """How many of the box's values come before this position in the flattened whole tensor.
+
+        If the box is columns 2 and 3 of a 3 x 4 matrix, its positions are 2, 3, 6, 7, 10 and 11. So
+        3 of its values come before position 7.
+        """
         if position >= prod(self.whole):
             return self.numel
         count = 0
         for dim, (start, size) in enumerate(zip(self.start, self.shape, strict=True)):
             index, position = divmod(position, prod(self.whole[dim + 1 :]))
+            # Count the box's whole rows (in this dimension) before the position's row. Only if that
+            # row is in the box too, go on to count inside it.
             count += min(max(index - start, 0), size) * prod(self.shape[dim + 1 :])
             if not start <= index < start + size:
                 break
@@ -82,10 +88,11 @@ class Box:
 
     def position(self, number: Index) -> Index:
         """Convert an index in the flattened box to an index in the flattened whole tensor."""
-        found = number * 0
+        found = number * 0  # an int or a tensor, like `number`
         for dim in reversed(range(len(self.shape))):
             index = number % self.shape[dim] + self.start[dim]
-            found, number = found + index * prod(self.whole[dim + 1 :]), number // self.shape[dim]
+            found = found + index * prod(self.whole[dim + 1 :])
+            number = number // self.shape[dim]
         return found
 
 
@@ -137,6 +144,19 @@ class Portion:
     """The indices, within the portion, of the blocks that other processes may own values in too."""
 
 
+class _SliceBlocks(NamedTuple):
+    """The blocks of a tile in which one slice has values."""
+
+    blocks: Tensor
+    """Their indices in the tile."""
+    counts: Tensor
+    """How many values of each block belong to the slice."""
+    offset: int = 0
+    """Where the slice begins in its first block; 0 if there is a mask."""
+    mask: Tensor | None = None
+    """See `Placed`."""
+
+
 class Division:
     """Assigns an owner to each value of a layout. `boxes` has each process's boxes, by rank. Raises
     ValueError if they don't cover the model.
@@ -153,9 +173,11 @@ class Division:
         self, tiles: Sequence[Tile], teams: Mapping[str, Mapping[Box, Team]]
     ) -> list[list[Slice]]:
         """Split one fragment's tiles into slices, so that a team's members own about equally
-        much.
+        much. A team's first member gets the first share of the team's values, and so on.
         """
-        held, totals = [], Counter[Team]()
+        # Find the range of each span that each team has, as indices in the team's box.
+        held = []
+        totals = Counter[Team]()
         for tile in tiles:
             for span in tile.spans:
                 first = span.in_tensor.start
@@ -163,16 +185,18 @@ class Division:
                     start, stop = box.num_before(first), box.num_before(first + span.numel)
                     held.append((tile.number, span, start, stop, team))
                     totals[team] += stop - start
-        found: list[list[Slice]] = [[] for _ in tiles]
-        dealt = Counter[Team]()
-        for number, span, start, stop, team in held:
-            share, at = ceil_div(totals[team], len(team)), start
-            while at < stop:
-                member, num_dealt = divmod(dealt[team], share)
-                numel = min(stop - at, round_up(share - num_dealt, ALIGN))
-                found[number].append(Slice(span, at, at + numel, team[member], team))
-                at, dealt[team] = at + numel, dealt[team] + numel
-        return found
+        # Assign the ranges in order. Split a range where a member's share is full.
+        by_tile: list[list[Slice]] = [[] for _ in tiles]
+        num_assigned = Counter[Team]()
+        for tile_number, span, start, stop, team in held:
+            share = ceil_div(totals[team], len(team))
+            while start < stop:
+                member, num_owned = divmod(num_assigned[team], share)
+                numel = min(stop - start, round_up(share - num_owned, ALIGN))
+                by_tile[tile_number].append(Slice(span, start, start + numel, team[member], team))
+                start += numel
+                num_assigned[team] += numel
+        return by_tile
 
     def portions(self, rank: int) -> list[list[Portion]]:
         """For each fragment, a process's portions of the tiles in which it owns anything."""
@@ -184,45 +208,52 @@ class Division:
         return found
 
     def _portion(self, tile: Tile, slices: Sequence[Slice]) -> Portion:
-        if sum(part.numel for part in slices) == sum(span.numel for span in tile.spans):
+        """The portion of a tile that holds these slices, which have the same owner."""
+        owns_all = sum(part.numel for part in slices) == sum(span.numel for span in tile.spans)
+        if owns_all and len(slices) == len(tile.spans):  # as with a single process
             whole = [Placed(part, part.span.at, part.numel) for part in slices]
-            if len(slices) == len(tile.spans):
-                return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
-        placed, all_blocks, all_counts, size = [], [], [], 0
-        for part in slices:
-            blocks, counts, skipped, mask = self._blocks_of(part)
-            numel = part.numel if mask is None else len(mask)
-            placed.append(Placed(part, size + skipped, numel, mask))
-            all_blocks.append(blocks)
-            all_counts.append(counts)
-            size += len(blocks) * ALIGN
-        blocks, shared = torch.cat(all_blocks), (torch.cat(all_counts) < ALIGN).nonzero().flatten()
+            return Portion(tile, slice(0, tile.size // ALIGN), tile.size, whole)
+        # Put each slice's blocks after those of the previous slice.
+        located = [self._blocks_of(part) for part in slices]
+        placed = []
+        size = 0
+        for part, where in zip(slices, located, strict=True):
+            numel = part.numel if where.mask is None else len(where.mask)
+            placed.append(Placed(part, at=size + where.offset, numel=numel, mask=where.mask))
+            size += len(where.blocks) * ALIGN
+        blocks = torch.cat([where.blocks for where in located])
+        counts = torch.cat([where.counts for where in located])
+        shared = (counts < ALIGN).nonzero().flatten()  # the blocks that a slice doesn't fill
         first, last = int(blocks[0]), int(blocks[-1])
-        is_range = last - first + 1 == len(blocks)
+        is_range = last - first + 1 == len(blocks)  # then indexing needs no copy
         return Portion(tile, slice(first, last + 1) if is_range else blocks, size, placed, shared)
 
-    def _blocks_of(self, part: Slice) -> tuple[Tensor, Tensor, int, Tensor | None]:
-        """Locate a slice in its tile. Returns the indices of its blocks, the number of its values
-        in each block, its offset in the first block, and its mask (see `Placed`).
+    def _blocks_of(self, part: Slice) -> _SliceBlocks:
+        """Locate a slice in its tile. The last of the three cases would work for every slice. The
+        first two avoid its mask, which has an item for each value.
         """
         box, span = self.boxes[part.owner][part.name], part.span
-        shift = span.at - span.in_tensor.start
+        shift = span.at - span.in_tensor.start  # from an index in the tensor to one in the tile
         first, last = (box.position(number) + shift for number in (part.start, part.stop - 1))
         if last - first + 1 == part.numel:  # rows, or a part of the flattened tensor
             blocks = torch.arange(first // ALIGN, last // ALIGN + 1, device=HOST)
             counts = ((blocks + 1) * ALIGN).clamp(max=last + 1) - (blocks * ALIGN).clamp(min=first)
-            return blocks, counts, first % ALIGN, None
+            return _SliceBlocks(blocks, counts, offset=first % ALIGN)
+        # Split the slice into runs of `ALIGN` values, and see whether each is exactly one block.
         numbers = torch.arange(part.start, part.stop, ALIGN, device=HOST)
-        starts, ends = (box.position(numbers + more) + shift for more in (0, ALIGN - 1))
+        starts = box.position(numbers) + shift
+        ends = box.position(numbers + (ALIGN - 1)) + shift
         is_aligned = part.numel % ALIGN == 0 and not (starts % ALIGN).any()
         if is_aligned and (ends - starts < ALIGN).all():  # columns that fill whole blocks
-            return starts // ALIGN, torch.full_like(starts, ALIGN), 0, None
+            return _SliceBlocks(starts // ALIGN, counts=torch.full_like(starts, ALIGN))
         # Otherwise the slice is interleaved with other processes' values, and needs a mask.
         positions = box.position(torch.arange(part.start, part.stop, device=HOST)) + shift
-        blocks, inverse, counts = torch.unique_consecutive(positions // ALIGN, True, True)
+        blocks, inverse, counts = torch.unique_consecutive(
+            positions // ALIGN, return_inverse=True, return_counts=True
+        )
         mask = torch.zeros(len(blocks) * ALIGN, dtype=torch.bool, device=HOST)
         mask[inverse * ALIGN + positions % ALIGN] = True
-        return blocks, counts, 0, mask
+        return _SliceBlocks(blocks, counts, mask=mask)
 
     def fingerprint(self, rank: int) -> str:
         """A hash of the model's layout and of this process's part in its division."""

@@ -82,9 +82,12 @@ class Lifeline:
         """Connect all processes to the first. If any of them fails, all raise JoinError."""
         ranks = self._ranks
         with ExitStack() as stack:
+            # Every process runs each line: `agreed` raises everywhere if its function fails
+            # anywhere, and `exchange` gathers a value from each rank. Only rank 0 has a `server`.
             server = ranks.agreed(lambda: self._listen(stack) if ranks.is_first else None)
             host, port = ranks.exchange(server.getsockname()[:2] if server else None)[0]
             own_end = ranks.agreed(lambda: None if server else self._connect_to_first(host, port))
+            # Rank 0 recognises each process by the address and port that it has connected from.
             expected = {tuple(end): rank for rank, end in enumerate(ranks.exchange(own_end)) if end}
             ranks.agreed(lambda: self._accept_peers(server, expected) if server else None)
 

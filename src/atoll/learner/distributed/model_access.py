@@ -1,5 +1,9 @@
 """Reads and writes the model's tensors between two optimizer steps, for cuts and installs.
 
+A *cut* copies a fragment (a group of the model's tensors) for upload, and an *install* writes a
+merged version of it. Each value is *owned* by one of the site's processes, in ranges called
+*slices* (`division.py`). Under DDP, a process also *holds* replicas of the others' slices.
+
 This runs in the training thread, so it goes over the values only once and never waits for a GPU:
 
     install   `shard.py` has already decoded the new version into a `FragmentBuffer` on the
@@ -11,8 +15,8 @@ This runs in the training thread, so it goes over the values only once and never
 If the device has room for few buffers, cuts get one more in pinned host memory. If no buffer is
 free, the next operation waits in the background.
 
-All memory is allocated while joining. That includes the backup that `showing` needs, so that a site
-doesn't run out of memory at its first evaluation.
+All memory is allocated while joining. That includes the backup that `use_published` needs, so
+that a site doesn't run out of memory at its first evaluation.
 """
 
 from __future__ import annotations
@@ -37,14 +41,20 @@ from atoll.learner.distributed.weights import Weights
 from atoll.tensors.raw_bytes import private_floats
 from atoll.tensors.sizes import MAX_BUFFERS, num_buffers
 
+SLICE_ALIGN_BYTES = 16
+"""Slices are aligned in a buffer, so that it can be viewed in any dtype."""
+
 
 @dataclass(eq=False)
 class FragmentBuffer:
     """Memory for this process's values of one fragment."""
 
     raw: Tensor
+    """Untyped bytes, enough for the largest fragment."""
     is_for_installs: bool
+    """Whether installs may use it too. Cuts may use any buffer."""
     views: dict[int, Staging] = field(default_factory=dict)
+    """The cached results of `ModelAccess.staging`, by fragment."""
 
 
 class FragmentCopy(NamedTuple):
@@ -66,12 +76,12 @@ class ModelAccess:
         self._ranks = ranks
         fragments = range(division.layout.num_fragments)
         self._held_slices = [
-            [part for part in division.of_fragment(at) if ranks.rank in part.team]
+            [slice_ for slice_ in division.of_fragment(at) if ranks.rank in slice_.team]
             for at in fragments
         ]
         """For each fragment, the slices that this process has in its model, whoever owns them."""
         self.slices = [
-            [part for part in held if part.owner == ranks.rank] for held in self._held_slices
+            [slice_ for slice_ in held if slice_.owner == ranks.rank] for held in self._held_slices
         ]
         """For each fragment, the slices that this process owns."""
         self.dtypes = {name: tensor.dtype for name, tensor in weights.items()}
@@ -79,10 +89,12 @@ class ModelAccess:
         for tensor in weights.values():
             numels[tensor.device] += tensor.numel()
         self.device = numels.most_common(1)[0][0]
+        """The device that has most of the model."""
         sides = {device: side_stream(device) for device in numels}
         self._sides = {device: side for device, side in sides.items() if side is not None}
+        """For each GPU, a side stream, whose copies overlap with training."""
         self.side = self._sides.get(self.device)
-        """The stream on which other threads use the buffers."""
+        """The stream on which other threads use the buffers; None without a GPU."""
         self.own_bytes = [self._offsets(at)[-1] for at in fragments]
         """For each fragment, the size of the slices that this process owns."""
         self.buffer_bytes = max(self.own_bytes)
@@ -90,10 +102,12 @@ class ModelAccess:
         self.num_buffers = num_buffers(self.buffer_bytes, self.num_held)
         """How many buffers are on the device."""
         self._backup: list[Staging] = []
-        """For each fragment, the host memory in which `showing` saves the model's own values."""
-        self._num_showing = 0
+        """For each fragment, host memory in which `use_published` saves the model's values."""
+        self._num_open_blocks = 0
+        """How many `use_published` blocks are open."""
         self._free: list[FragmentBuffer] = []
         self._freed = threading.Condition()
+        """Guards `_free` and `_is_stopped`, which background threads use too."""
         self._is_stopped = False
         self._copying: list[tuple[torch.device, Event]] = []
         """Copies that may still be reading the parameters."""
@@ -176,15 +190,18 @@ class ModelAccess:
         """Views of a buffer, one for each slice of a fragment that this process owns."""
         if fragment not in buffer.views:
             views = {}
-            for part, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
-                dtype = self.dtypes[part.name]
-                views[part] = buffer.raw[at : at + part.numel * dtype.itemsize].view(dtype)
+            for slice_, at in zip(self.slices[fragment], self._offsets(fragment), strict=False):
+                dtype = self.dtypes[slice_.name]
+                views[slice_] = buffer.raw[at : at + slice_.numel * dtype.itemsize].view(dtype)
             buffer.views[fragment] = views
         return buffer.views[fragment]
 
     def _offsets(self, fragment: int) -> list[int]:
-        sizes = (part.numel * self.dtypes[part.name].itemsize for part in self.slices[fragment])
-        return [0, *accumulate(round_up(size, 16) for size in sizes)]
+        """Where each own slice starts in a buffer, in bytes, followed by the total size."""
+        sizes = (
+            slice_.numel * self.dtypes[slice_.name].itemsize for slice_ in self.slices[fragment]
+        )
+        return [0, *accumulate(round_up(size, SLICE_ALIGN_BYTES) for size in sizes)]
 
     # ------------------------------------------------------------ in the training thread
 
@@ -213,6 +230,7 @@ class ModelAccess:
                 self._write(install.fragment, values, install.adds)
         if installs:
             self._after_write(install.fragment for install in installs)
+        # The side streams copy the parameters once the step and the installs have run.
         for device, side in self._sides.items():
             side.wait_stream(training_stream(device))
         for cut in cuts:
@@ -227,11 +245,11 @@ class ModelAccess:
         """Copy a fragment's parameters or, with `statistics`, its module buffers (as of
         BatchNorm).
         """
-        for part, target in self.staging(cut.buffer, cut.fragment).items():
-            if part.span.piece.is_buffer != statistics:
+        for slice_, target in self.staging(cut.buffer, cut.fragment).items():
+            if slice_.span.piece.is_buffer != statistics:
                 continue
-            tensor = self._tensor(part.name)
-            source = tensor.reshape(-1)[part.start : part.stop]
+            tensor = self._tensor(slice_.name)
+            source = tensor.reshape(-1)[slice_.start : slice_.stop]
             side = self._sides.get(tensor.device)
             if side is None:
                 target.copy_(source)
@@ -249,18 +267,18 @@ class ModelAccess:
         """Write the slices that this process owns, and broadcast replicated slices from their
         owners.
         """
-        tensors = {part.name: self._tensor(part.name) for part in self._held_slices[fragment]}
+        tensors = {slice_.name: self._tensor(slice_.name) for slice_ in self._held_slices[fragment]}
         flats = {name: tensor.reshape(-1) for name, tensor in tensors.items()}
-        for part, value in values:
-            target = flats[part.name][part.start : part.stop]
-            if adds and not part.span.piece.is_buffer:
+        for slice_, value in values:
+            target = flats[slice_.name][slice_.start : slice_.stop]
+            if adds and not slice_.span.piece.is_buffer:
                 target.add_(value.to(target.device))
             else:
                 target.copy_(value)
-        for part in self._held_slices[fragment]:
-            if len(part.team) > 1:
+        for slice_ in self._held_slices[fragment]:
+            if len(slice_.team) > 1:
                 self._ranks.broadcast(
-                    flats[part.name][part.start : part.stop], part.owner, part.team
+                    flats[slice_.name][slice_.start : slice_.stop], slice_.owner, slice_.team
                 )
         for name, tensor in tensors.items():
             if not tensor.is_contiguous():  # then `reshape` may have made a copy
@@ -279,54 +297,62 @@ class ModelAccess:
         )
 
     def _after_write(self, fragments: Iterable[int]) -> None:
-        self.tensors.changed(self.names_in(fragments), self.division.boxes)
+        self.tensors.update_model(self.names_in(fragments), self.division.boxes)
 
     @contextmanager
-    def showing(self, shard: ModelShard) -> Iterator[None]:
-        """Load the published values into the model for this block, and restore the model's own
-        values afterwards. The backup is in host memory, because the device may have no room for a
-        second copy.
+    def use_published(self, shard: ModelShard) -> Iterator[None]:
+        """Load the published (last merged) values into the model for this block, as for an
+        evaluation, and restore the model's own values afterwards. The backup is in host memory,
+        because the device may have no room for a second copy.
 
-        A second block may begin inside the first and end after it (`Site.close`). When the first
-        block ends, the model gets its own values back. When the second ends, the model gets the
-        values that it had when the first ended.
+        Two blocks may overlap without being nested. `Site.close` uses that to send the learner's
+        own work, and still end up with the values that the trainer wants to save:
+
+                             model afterwards        backup afterwards
+            first begins     published               own
+            second begins    unchanged: "to save"    own
+            first ends       own                     to save
+            second ends      to save
         """
-        backup = self._backup = self._backup or self._new_backup()
-        is_first = self._num_showing == 0
+        self._backup = self._backup or self._new_backup()
+        backup = self._backup  # `release` may drop the attribute during the block
+        is_first = self._num_open_blocks == 0
         if is_first:
             for staging in backup:
-                for part, target in staging.items():
-                    target.copy_(self._values(part))
-            self._show(shard.slices)
-        self._num_showing += 1
+                for slice_, target in staging.items():
+                    target.copy_(self._values(slice_))
+            self._overwrite_model(shard.slices)
+        self._num_open_blocks += 1
         has_failed = True
         try:
             yield
             has_failed = False
         finally:
-            self._num_showing -= 1
-            is_last = self._num_showing == 0
+            self._num_open_blocks -= 1
+            is_last = self._num_open_blocks == 0
+            # Writing runs collectives, so skip it unless the barrier finds the other processes.
             if is_last and self._ranks.barrier(has_failed):
-                self._show(lambda fragment: backup[fragment].items())
+                self._overwrite_model(lambda fragment: backup[fragment].items())
             elif is_first and not is_last and self._ranks.barrier(has_failed):
-                self._show(lambda fragment: self._swapped(backup[fragment]))
+                self._overwrite_model(lambda fragment: self._swap_with_backup(backup[fragment]))
 
     @torch.no_grad()
-    def _show(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
+    def _overwrite_model(self, values_of: Callable[[int], Iterable[tuple[Slice, Tensor]]]) -> None:
+        """Overwrite the whole model. `values_of` gives the new values of a fragment's slices."""
         fragments = range(self.layout.num_fragments)
         self.before_writing()
         for fragment in fragments:
             self._write(fragment, values_of(fragment), adds=False)
         self._after_write(fragments)
 
-    def _swapped(self, backup: Staging) -> Iterator[tuple[Slice, Tensor]]:
+    def _swap_with_backup(self, backup: Staging) -> Iterator[tuple[Slice, Tensor]]:
         """Yield the backed-up values, and put the model's current values into the backup
         instead.
         """
-        for part, memory in backup.items():
+        for slice_, memory in backup.items():
             earlier = memory.clone()
-            memory.copy_(self._values(part))
-            yield part, earlier
+            memory.copy_(self._values(slice_))
+            yield slice_, earlier
 
-    def _values(self, part: Slice) -> Tensor:
-        return self._tensor(part.name).reshape(-1)[part.start : part.stop]
+    def _values(self, slice_: Slice) -> Tensor:
+        return self._tensor(slice_.name).reshape(-1)[slice_.start : slice_.stop]

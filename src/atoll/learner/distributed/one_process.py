@@ -1,8 +1,9 @@
 """Connects the training thread to the driver, for a learner that has a single process.
 
-The driver (`learner/driver.py`) talks to the syncer in the background, and orders cuts and
-installs. The training thread does each of these operations at the first boundary (between two
-optimizer steps) at which it is ready. `together.py` is the counterpart for several processes.
+The driver (`learner/driver.py`) talks to the syncer in the background, and orders two kinds of
+operation: a *cut* copies a fragment of the model for upload, and an *install* writes a merged
+version of it. The training thread does each at the first *boundary* (between two optimizer steps)
+at which it is ready. `together.py` is the counterpart for several processes.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ import time
 from collections.abc import Callable
 
 from atoll.core import events as ev
+from atoll.learner.channel import Crossed, StepReport
 from atoll.learner.distributed.operations import Operations
 from atoll.learner.distributed.ranks import Alone
-from atoll.learner.driver import Crossed, LearnerDriver, StepReport
+from atoll.learner.driver import LearnerDriver
 
 UNREACHABLE_S = 5.0
 """How long a leaving learner waits for a syncer that can't be reached."""
@@ -31,7 +33,11 @@ class OneProcess:
     `wait_until_joined` does the same without steps until every fragment has arrived, and `leave`
     does so until the remaining work has been sent.
 
-    `Together` offers the same methods for several processes, so `Learner` works with either.
+    `Together` offers the same methods for several processes, so the learner works with either. Some
+    arguments are unused here, because only `Together` needs them.
+
+    `channel` is the state that the driver shares with this thread. It has `over` once the learner
+    has stopped, `cause` if the driver has crashed, and `trouble` while the syncer is unreachable.
     """
 
     ranks = Alone()
@@ -101,7 +107,7 @@ class OneProcess:
             text = "%s is leaving; sending its remaining work (up to %.0f s, Ctrl-C to skip)"
             log.info(text, self.driver.name, limit_s)
         until_s = time.monotonic() + limit_s + POLL_S
-        give_up_at_s = math.inf
+        give_up_at_s = math.inf  # an earlier deadline, which only runs during an outage
         while channel.over is None and channel.cause is None:
             now_s = time.monotonic()
             if not channel.trouble:

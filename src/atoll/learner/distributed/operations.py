@@ -1,15 +1,24 @@
 """Runs cuts and installs, the two operations on the model, in every process of a learner.
 
-A cut copies a fragment of the model and encodes it for upload. An install applies a new version of
-a fragment. The driver (`learner/driver.py`) orders an operation in the first process, and every
-process does it for the values that it owns. To keep the training thread's share short, an operation
-has three stages, each in its own thread:
+A *cut* copies a fragment (a group of the model's tensors) and encodes it for upload. An *install*
+applies a newly merged version of a fragment. The driver, the thread that talks to the syncer,
+orders an operation in the first process (rank 0). Every process does it for the values it owns:
 
-    before     receive the operation and its encoded blocks, take a buffer, decode an install
-    boundary   `carry_out`: read or write the model, between the same two steps in all processes
-    after      encode the copy or update the shard, report to the first process, free the buffer
+    tile      one of the files in which a fragment is transferred
+    block     256 consecutive values of a tile, which are encoded together
+    portion   the blocks of a tile in which one process owns values (`division.py`)
+    shard     a process's portions of the last installed version, in host memory (`shard.py`)
 
-A cut with `of_shard` reads the installed version instead of the model, so it skips the boundary.
+The model may only be touched at a *boundary*, between two training steps. To keep that short, an
+operation passes through three threads, each of which hands it to the next through a queue:
+
+    thread      takes from          does
+    "before"    `_ordered`          in rank 0, sends the operation to the other processes, where
+                                    this thread receives it. Takes a buffer, and decodes an install
+    training    `ready`             `carry_out`: copies between the buffer and the model, at the
+                                    same boundary in all processes
+    "after"     `_after_boundary`   encodes a cut, or updates the shard after an install. Frees the
+                                    buffer, and sends the result to rank 0
 
 Once ordered, an operation is always carried out, so that all processes have the same versions. To
 cancel one, the driver sets `withdrawn` and ignores the result.
@@ -27,6 +36,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -53,7 +63,8 @@ from atoll.tensors.tile_files import TileFile
 from atoll.tensors.tiles import ALIGN
 from atoll.threads import new_thread
 
-POLL_S, SHORT_POLL_S = 0.5, 0.01
+POLL_S = 0.5
+SHORT_POLL_S = 0.01
 
 log = logging.getLogger("atoll.learner")
 
@@ -67,13 +78,16 @@ class CutOperation:
     fragment: int
     id: PseudoGradientId | None = None
     codec: Codec | None = None
-    of_shard: bool = False
-    """Read the exact values from the installed version, instead of from the model in training."""
+    reads_installed: bool = False
+    """Read the exact values from the installed version, instead of from the model in training.
+    Such a cut needs no buffer, and skips the boundary.
+    """
     files: Future[list[TileFile]] = field(default_factory=Future)
     """Resolves to the encoded tiles, or raises NotFiniteError."""
     was_sent: bool = False
     """Whether an upload was already attempted, in which case the syncer may have some tiles."""
     withdrawn: bool = False
+    """Set by the driver when it no longer wants the result."""
 
 
 @dataclass(eq=False, slots=True)
@@ -101,7 +115,7 @@ class CutHeader(msgspec.Struct, frozen=True, tag=True):
 
     fragment: int
     codec: Codec | None
-    of_shard: bool
+    reads_installed: bool
 
 
 class InstallHeader(msgspec.Struct, frozen=True, tag=True):
@@ -115,7 +129,7 @@ class InstallHeader(msgspec.Struct, frozen=True, tag=True):
     saves: bool
     """Whether to write the version to disk."""
     codecs: Sequence[Sequence[Codec | None]] = ()
-    """For each portion, the codecs of its `_Files`; None where there is no file."""
+    """For each portion, the codecs of `_InstallFiles.as_list`; None where there is no file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +144,31 @@ class OperationResult:
     """For an install: the checksum of this process's values of the new version."""
 
 
-_Files = Sequence[TileFile | None]
-"""A tile's files for an install: the accepted pseudo-gradient, the full copy, the increments."""
+class _InstallFiles(NamedTuple):
+    """The encoded files that an install needs for one tile, or for one portion of a tile."""
+
+    accepted: TileFile | None
+    """This learner's own pseudo-gradient, if the new version contains it."""
+    full: TileFile | None
+    """A full copy of a version. None if the increments apply to the shard."""
+    increments: tuple[TileFile, ...]
+    """The changes of the merges since then."""
+
+    def as_list(self) -> list[TileFile | None]:
+        """The files in the order in which they are sent to another process."""
+        return [self.accepted, self.full, *self.increments]
+
+    @classmethod
+    def from_list(cls, files: Sequence[TileFile | None]) -> _InstallFiles:
+        """The inverse of `as_list`."""
+        accepted, full, *increments = files
+        return cls(accepted, full, tuple(filter(None, increments)))
+
+    def extract(self, portion: Portion) -> _InstallFiles:
+        """Reduce the files of a whole tile to the blocks of `portion`."""
+        return _InstallFiles.from_list(
+            [None if file is None else portion_of(file, portion) for file in self.as_list()]
+        )
 
 
 @dataclass(eq=False, slots=True)
@@ -143,7 +180,7 @@ class _CutTask:
     buffer: FragmentBuffer | None
     """Receives the copy of the model's values. None if the cut reads the shard instead."""
     events: Sequence[Event] = ()
-    """The buffer is in use until these have completed."""
+    """The GPU may use the buffer until these events have completed."""
 
 
 @dataclass(eq=False, slots=True)
@@ -172,14 +209,17 @@ class Operations:
         wake: Callable[[], None],
         on_crash: Callable[[Exception], None],
     ):
-        self.model, self.shard, self.saved = model, shard, saved
+        self.model = model
+        self.shard = shard
+        self.saved = saved
+        """Writes the shard to disk now and then, for a restart."""
         self._ranks, self._wake, self._on_crash = ranks, wake, on_crash
         self.ready: deque[_CutTask | _InstallTask] = deque()
         """The tasks that are waiting for a boundary, in the same order in every process."""
         self.versions = [-1] * model.layout.num_fragments
         """The installed version of each fragment; -1 before the first install."""
         self.spent_s: dict[str, float] = Counter()  # type: ignore[assignment]
-        """CPU time, by stage."""
+        """CPU time by stage, for benchmarks."""
         self._peer_portions: dict[int, list[list[Portion]]] = {}
         """In the first process: the other processes' portions, by rank and fragment."""
         if ranks.is_first:
@@ -187,16 +227,25 @@ class Operations:
                 rank: model.division.portions(rank) for rank in range(1, ranks.size)
             }
         self._pending: set[Operation] = set()
+        """In the first process: the operations that were ordered, but not yet carried out."""
         self._before_boundary: set[_CutTask | _InstallTask] = set()
+        """The tasks in `ready`, and those that `carry_out` has taken but not yet passed on."""
         self._ordered = queue.SimpleQueue[Operation | None]()
+        """The input of the first process's "before" thread. None ends the thread."""
         self._after_boundary = queue.SimpleQueue[_CutTask | _InstallTask | threading.Event | None]()
-        self._is_current = [threading.Semaphore() for _ in self.versions]
-        """For each fragment, held from preparing an install until the shard has been updated."""
+        """The input of the "after" thread. An event comes from `settle`. None ends the thread."""
+        self._install_locks = [threading.Semaphore() for _ in self.versions]
+        """One for each fragment. The "before" thread acquires it to decode an install, and the
+        "after" thread releases it once the shard has that version.
+        """
         self._stopped = False
         prepare = self._distribute if ranks.is_first else self._receive
+        self._after_thread = new_thread(
+            "after", partial(self._run, self._finish), on_crash=self._crashed
+        )
         self._threads = [
             new_thread("before", partial(self._run, prepare), on_crash=self._crashed),
-            new_thread("after", partial(self._run, self._finish), on_crash=self._crashed),
+            self._after_thread,
         ]
 
     def start(self) -> None:
@@ -226,6 +275,7 @@ class Operations:
         return not self._pending
 
     def _run(self, work: Callable[[], None]) -> None:
+        """Run a background thread, on a GPU stream that doesn't hold up training."""
         with torch.no_grad(), on_stream(self.model.side):
             work()
 
@@ -242,7 +292,7 @@ class Operations:
         yield
         self.spent_s[stage] += time.thread_time() - began_s
 
-    # ------------------------------------------------------------ before
+    # ------------------------------------------------------------ in the "before" thread
 
     def _distribute(self) -> None:
         """In the first process: send each ordered operation to all processes, and prepare it
@@ -254,13 +304,15 @@ class Operations:
                 case None:
                     break
                 case CutOperation():
-                    header = CutHeader(operation.fragment, operation.codec, operation.of_shard)
+                    header = CutHeader(
+                        operation.fragment, operation.codec, operation.reads_installed
+                    )
                     self._send_to_all(header)
                     self._prepare_cut(header, operation)
                 case InstallOperation():
                     self._distribute_install(operation)
             del operation  # free its memory before waiting for the next
-        self._send_to_all(None)
+        self._send_to_all(None)  # this ends their `_receive`
 
     def _send_to_all(self, header: CutHeader | None) -> None:
         for rank in self._peer_portions:
@@ -279,18 +331,16 @@ class Operations:
         for rank in self._peer_portions:
             with self._timed("hand out"):
                 self._send_install(header, operation, rank)
-        own = [
-            [file and portion_of(file, portion) for file in _files_of(operation, portion)]
-            for portion in self.shard.portions[operation.fragment]
-        ]
-        operation.update = replace(
-            operation.update, tiles=()
-        )  # free them: the operation may wait for some steps
+        portions = self.shard.portions[operation.fragment]
+        own = [_files_of(operation, portion).extract(portion) for portion in portions]
+        # Free the whole tiles now, because the operation may wait for several steps.
+        operation.update = replace(operation.update, tiles=())
         self._prepare_install(header, operation, own)
 
     def _send_install(self, header: InstallHeader, operation: InstallOperation, rank: int) -> None:
+        """Send another process the header, and then its blocks of each file."""
         portions = self._peer_portions[rank][operation.fragment]
-        files = [_files_of(operation, portion) for portion in portions]
+        files = [_files_of(operation, portion).as_list() for portion in portions]
         codecs = [[file.codec if file else None for file in of_tile] for of_tile in files]
         blocks = (  # views, unless the process's blocks aren't contiguous
             array[portion.blocks]
@@ -314,13 +364,18 @@ class Operations:
                 case InstallHeader():
                     self._prepare_install(header, None, self._receive_files(header))
 
-    def _receive_files(self, header: InstallHeader) -> list[_Files]:
+    def _receive_files(self, header: InstallHeader) -> list[_InstallFiles]:
+        """Receive what `_send_install` sends after the header: the files of each portion."""
         portions = self.shard.portions[header.fragment]
+        received = []
         with self._timed("hand out"):
-            return [
-                [codec and self._receive_file(codec, portion, 0) for codec in codecs]
-                for portion, codecs in zip(portions, header.codecs, strict=True)
-            ]
+            for portion, codecs in zip(portions, header.codecs, strict=True):
+                files = [
+                    self._receive_file(codec, portion, rank=0) if codec else None
+                    for codec in codecs
+                ]
+                received.append(_InstallFiles.from_list(files))
+        return received
 
     def _receive_file(self, codec: Codec, portion: Portion, rank: int) -> TileFile:
         file = TileFile.empty(codec, portion.size)
@@ -329,34 +384,38 @@ class Operations:
         return file
 
     def _prepare_cut(self, header: CutHeader, operation: CutOperation | None) -> None:
-        if header.of_shard:
-            # All processes have to finish their tasks in the same order.
+        if header.reads_installed:
+            # This task skips the boundary, but mustn't overtake the tasks that wait for one: the
+            # "after" threads exchange results, so they need the same order in all processes.
             while self._before_boundary and not self._stopped:
                 time.sleep(SHORT_POLL_S)
             self._pending.discard(operation)
-            self._after_boundary.put(_CutTask(header, operation, None))
+            self._after_boundary.put(_CutTask(header, operation, buffer=None))
             return
         buffer = self.model.take_buffer(for_install=False)
-        if buffer is not None:
-            self._make_ready(_CutTask(header, operation, buffer))
+        if buffer is None:  # `stop` was called while we waited for a free buffer
+            return
+        self._make_ready(_CutTask(header, operation, buffer))
 
     def _prepare_install(
-        self, header: InstallHeader, operation: InstallOperation | None, files: Sequence[_Files]
+        self,
+        header: InstallHeader,
+        operation: InstallOperation | None,
+        files: Sequence[_InstallFiles],
     ) -> None:
+        """Decode the new version into a buffer. `files` has an item for each own portion."""
         fragment = header.fragment
         # An install is computed from the shard, which must have caught up with the previous one.
         while not self._stopped:
-            if self._is_current[fragment].acquire(timeout=POLL_S):
+            if self._install_locks[fragment].acquire(timeout=POLL_S):
                 break
         buffer = self.model.take_buffer(for_install=True)
-        if buffer is None:
+        if buffer is None:  # `stop` was called while we waited for a free buffer
             return
-        accepted, updates = [], []
-        for cut, full, *increments in files:
-            if cut is not None:
-                accepted.append(cut)
-            updates.append(TileUpdate(full, tuple(filter(None, increments))))
-        keeps, out = header.rule == "keep", self.model.staging(buffer, fragment)
+        accepted = [each.accepted for each in files if each.accepted is not None]
+        updates = [TileUpdate(each.full, each.increments) for each in files]
+        keeps = header.rule == "keep"
+        out = self.model.staging(buffer, fragment)
         with self._timed("decode"):
             self.shard.prepare(fragment, updates, accepted, header.scale, keeps, out)
         self._make_ready(_InstallTask(header, operation, buffer, updates))
@@ -400,10 +459,10 @@ class Operations:
         """Wait until the shard has been updated with all installs that were carried out."""
         has_caught_up = threading.Event()
         self._after_boundary.put(has_caught_up)
-        while self._threads[-1].is_alive() and not has_caught_up.wait(POLL_S):
+        while self._after_thread.is_alive() and not has_caught_up.wait(POLL_S):
             pass
 
-    # ------------------------------------------------------------ after
+    # ------------------------------------------------------------ in the "after" thread
 
     def _finish(self) -> None:
         while True:
@@ -420,11 +479,13 @@ class Operations:
             del task  # free its memory before waiting for the next
 
     def _finish_install(self, task: _InstallTask) -> None:
-        header, fragment = task.header, task.header.fragment
+        """Update the shard, and add up all processes' checksums of the version in the first."""
+        header = task.header
+        fragment = header.fragment
         version = Version(header.version, header.digest)
         with self._timed("decode"), self.saved.changing(fragment, version, header.saves):
             checksum = self.shard.advance(fragment, task.updates)
-        self._is_current[fragment].release()
+        self._install_locks[fragment].release()
         wait_for(task.events)
         self.model.give_back(task.buffer)
         if task.operation is not None:
@@ -436,6 +497,9 @@ class Operations:
             self._ranks.send(OperationResult(checksum=checksum), (), 0)
 
     def _finish_cut(self, task: _CutTask) -> None:
+        """Encode the copied values, and bring them to the first process. An error is passed on as
+        text, because the first process waits for a result from every process.
+        """
         header = task.header
         encoded: list[Encoded] = []
         not_finite = ""
@@ -460,6 +524,7 @@ class Operations:
         """In the first process: receive all portions of a cut, and assemble the tiles."""
         tiles = self.model.layout.tiles[operation.fragment]
         found: dict[int, list[tuple[Portion, Encoded]]] = {tile.number: [] for tile in tiles}
+        # Not strict: a process that has found NaN values has encoded nothing.
         for portion, encoded in zip(self.shard.portions[operation.fragment], own, strict=False):
             found[portion.tile.number].append((portion, encoded))
         for rank, portions in self._peer_portions.items():
@@ -467,6 +532,7 @@ class Operations:
             not_finite = not_finite or result.not_finite
             for portion, codec in zip(portions[operation.fragment], result.files, strict=False):
                 file = self._receive_file(codec, portion, rank)
+                # Blocks with several owners also come unencoded, for `put_together` to encode.
                 shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
                 self._ranks.receive_into(shared, rank)
                 found[portion.tile.number].append((portion, Encoded(file, shared)))
@@ -478,9 +544,9 @@ class Operations:
             )
 
 
-def _files_of(operation: InstallOperation, portion: Portion) -> _Files:
-    """The files of the tile that contains `portion`, before they are cut down to that portion."""
+def _files_of(operation: InstallOperation, portion: Portion) -> _InstallFiles:
+    """The files of the tile that contains `portion`, as whole files."""
     number = portion.tile.number
-    cut = None if operation.accepted is None else operation.accepted.files.result()[number]
+    accepted = None if operation.accepted is None else operation.accepted.files.result()[number]
     update = operation.update.tiles[number]
-    return (cut, update.full, *update.increments)
+    return _InstallFiles(accepted, update.full, tuple(update.increments))

@@ -4,11 +4,12 @@ Atoll's messages use their own gloo groups and host memory, so they never wait f
 three kinds:
 
     while joining      `exchange` and `agreed`: blocking, in all processes together
-    at each boundary   every process sends a `RankStatus`. The statuses are gathered during the
+    between two steps  every process sends a `RankStatus`. The statuses are gathered during the
                        next training step, and read after it
     in the background  `send` and `receive`, between the first process and each of the others
 
-Only `broadcast` uses the training's own process groups, and only between two steps.
+The moment between two steps is called a *boundary*. Only `broadcast` uses the training's own
+process groups, and only at a boundary.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ EVERY_PROCESS = (
 OWN_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 """Without this variable, restarted processes may read stale addresses (PyTorch issue 135712)."""
 TEXT_BYTES = 400
+"""The room for `RankStatus.text`."""
 PROGRESS_BYTES = 4000
-"""Enough for the most leases that a site can hold, with the largest numbers."""
+"""The room for `RankStatus.progress`: enough for its longest possible JSON."""
 log = logging.getLogger("atoll.learner")
 T = TypeVar("T")
 
@@ -72,13 +74,16 @@ class RankStatus(NamedTuple):
     """How many steps its optimizer has taken."""
     tokens: int = 0
     leaves_within_s: float = math.inf
-    """See `StepReport`."""
+    """How long the process may take to leave the run. Infinite until it is told to leave."""
     is_closing: bool = False
+    """Whether the process's loop has ended."""
     stop: bool = False
     """Ends `Together.cross_until` in all processes."""
     joined: bool = False
     now_s: float = 0.0
+    """The first process's monotonic clock."""
     incarnation: int = 0
+    """A number that increases whenever the learner rejoins."""
     progress: bytes = b""
     """A `RunProgress` as JSON."""
     end: int = 0
@@ -90,16 +95,21 @@ class RankStatus(NamedTuple):
     def pack(self, into: memoryview) -> None:
         """Serialize the status in a fixed-size format."""
         text = self.text.encode()[:TEXT_BYTES].decode(errors="ignore").encode()
-        _STATUS.pack_into(into, 0, *self[:-2], self.code.encode(), text)
+        before_code = self[:-2]
+        _STATUS.pack_into(into, 0, *before_code, self.code.encode(), text)
 
 
 _STATUS = struct.Struct(f"<qqqd???dq{PROGRESS_BYTES}sq32s{TEXT_BYTES}s")
+"""The binary format of a `RankStatus`: one item for each field, in the same order."""
 
 
 class Alone:
     """The interface of `Ranks` for a learner with a single process."""
 
-    rank, size, is_first, is_initialized = 0, 1, True, True
+    rank = 0
+    size = 1
+    is_first = True
+    is_initialized = True
 
     def barrier(self, has_failed: bool) -> bool:
         """Return at once, because there are no other processes."""
@@ -126,24 +136,20 @@ class Ranks:
     """This process's connection to the learner's other processes. Rank 0 talks to the syncer."""
 
     def __init__(self, join_s: float):
+        """Wait up to `join_s` for all processes, and create the groups. Raises JoinError."""
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.is_first = self.rank == 0
-        """Whether this process runs the driver."""
+        """Whether this process talks to the syncer."""
         self._num_gathers = 0
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001  # no public API
         self._store = PrefixStore("atoll", store)
+        """torch's key-value store, in which waiting processes sign in (`_arrival_key`)."""
         while isinstance(store, PrefixStore):
             store = store.underlying_store
         # `init_process_group` gives its timeout to the store too.
         self.patience_s = max(MIN_TIMEOUT_S, store.timeout.total_seconds())  # type: ignore[attr-defined]
         """How long to wait for the others at a boundary."""
-        has_waited = threading.Event()
-
-        def warn_if_late() -> None:
-            if not has_waited.wait(WARN_S):
-                log.warning("%s", self._who_is_late())
-
-        new_thread("late", warn_if_late, on_crash=log_crash).start()
+        has_waited = self._start_late_warning()
         try:
             self.address = self._find_address(getattr(store, "host", ""), join_s)
             """The IP address at which the other processes reach this process."""
@@ -160,21 +166,44 @@ class Ranks:
             ) from error
         finally:
             has_waited.set()
+        # One group for each thread's messages, so that they needn't be ordered among each other.
         self._status_group, self._from_first_group, self._to_first_group = (
             self._gloo_group(timeout=FOREVER) for _ in range(3)
         )
         self._team_groups: dict[tuple[tuple[int, ...], bool], Any] = {}
-        self.num_bytes = [0, 0]
-        """How many bytes of tensors this process has sent and received in the background."""
+        """The groups for `broadcast`, by their ranks and by whether the tensor is on the CPU."""
+        self.num_sent_bytes = 0
+        self.num_received_bytes = 0
+        """The totals of `send` and `receive_into`, for benchmarks."""
         self._own_status = torch.empty(_STATUS.size, dtype=torch.uint8, device=HOST)
         self._statuses = [torch.empty_like(self._own_status) for _ in range(self.size)]
-        self._views = [byte_view(status) for status in (self._own_status, *self._statuses)]
+        self._own_view = byte_view(self._own_status)
+        self._views = [byte_view(status) for status in self._statuses]
         self._work: dist.Work | None = None
+        """The gather of statuses that is under way, if any."""
+
+    def _start_late_warning(self) -> threading.Event:
+        """Warn about late processes after `WARN_S`, unless the returned event is set by then."""
+        has_waited = threading.Event()
+
+        def warn_if_late() -> None:
+            if not has_waited.wait(WARN_S):
+                log.warning("%s", self._who_is_late())
+
+        new_thread("late", warn_if_late, on_crash=log_crash).start()
+        return has_waited
+
+    def _arrival_key(self, rank: int) -> str:
+        """The key that a process sets in the store to show that it has reached the current gather.
+        A collective can't tell who is missing, but these keys can.
+        """
+        return f"{self._num_gathers}/{rank}"
 
     def _find_address(self, first_node: str, limit_s: float) -> str:
         """Wait until all processes have written their address to the store, and return ours."""
-        keys = [f"{self._num_gathers}/{rank}" for rank in range(self.size)]
-        own, until_s = address_towards(first_node), time.monotonic() + limit_s
+        keys = [self._arrival_key(rank) for rank in range(self.size)]
+        own = address_towards(first_node)
+        until_s = time.monotonic() + limit_s
         self._store.set(keys[self.rank], own)
         while not self._store.check(keys):  # `wait` would keep `_who_is_late` from using the store
             if time.monotonic() > until_s:
@@ -191,7 +220,7 @@ class Ranks:
     def start_gather(self, status: RankStatus) -> None:
         """Start gathering the statuses of all processes, without waiting."""
         self._num_gathers += 1
-        status.pack(self._views[0])
+        status.pack(self._own_view)
         # `dist.all_gather` would take twice as long.
         self._work = self._status_group.allgather([self._statuses], [self._own_status])
 
@@ -205,7 +234,7 @@ class Ranks:
         if not work.is_completed():
             self._wait(work)
         work.wait()
-        statuses = [_STATUS.unpack(view) for view in self._views[1:]]
+        statuses = [_STATUS.unpack(view) for view in self._views]
         return [
             RankStatus._make((*numbers, _text(code), _text(text)))
             for *numbers, code, text in statuses
@@ -217,11 +246,11 @@ class Ranks:
             try:
                 work.wait(timedelta(seconds=limit_s))
             except RuntimeError:
-                if work.is_completed():
+                if work.is_completed():  # it has failed, rather than timed out
                     with explain_lost_connection():
                         raise
                 if limit_s < self.patience_s:
-                    self._store.set(f"{self._num_gathers}/{self.rank}", self.address)
+                    self._store.set(self._arrival_key(self.rank), self.address)
                     time.sleep(1.0)  # let the others report that they are waiting too
                     log.warning("%s", self._who_is_late())
             else:
@@ -265,7 +294,7 @@ class Ranks:
         """
         try:
             have_arrived = [
-                self._store.check([f"{self._num_gathers}/{rank}"]) for rank in range(self.size)
+                self._store.check([self._arrival_key(rank)]) for rank in range(self.size)
             ]
             missing = ", ".join(
                 str(rank) for rank, is_here in enumerate(have_arrived) if not is_here
@@ -307,23 +336,28 @@ class Ranks:
         messages, retryable = zip(*self.exchange(own_error), strict=True)
         if any(messages):
             rank = next(rank for rank, text in enumerate(messages) if text)
+            # Name the process, unless all have the same error or it is the first process's.
             at = "" if len(set(messages)) == 1 or rank == 0 else f"process {rank}: "
             raise JoinError(f"{at}{messages[rank]}", retryable[rank])
         return done
 
     def form_teams(self, teams: Iterable[tuple[int, ...]], tensors: Iterable[Tensor]) -> None:
-        """Set up a process group for each team, for `broadcast`. The training's groups are reused
-        where they have the same ranks.
+        """Set up a process group for each *team*, the ranks that hold replicas of the same values.
+        `broadcast` uses them. The training's groups are reused where they have the same ranks.
         """
         meshes = {getattr(tensor, "device_mesh", None) for tensor in tensors} - {None}
         groups = [dist.group.WORLD, *(g for mesh in meshes for g in mesh.get_all_groups())]  # type: ignore[union-attr]
-        own = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
-        known = {tuple(team) for of_rank in self.exchange(list(own)) for team in of_rank}
+        own_groups = {tuple(sorted(dist.get_process_group_ranks(group))): group for group in groups}
+        # All processes have to call `new_group` together, even for a team that they aren't in. So
+        # they must agree on which teams already have a group.
+        existing = {tuple(team) for of_rank in self.exchange(list(own_groups)) for team in of_rank}
         for team in (team for team in teams if len(team) > 1):
-            group = own.get(team) if team in known else dist.new_group(team)
-            self._team_groups[team, False] = self._team_groups[team, True] = group
-            if "cpu:" not in dist.get_backend_config():  # as with NCCL and offloaded weights
-                self._team_groups[team, True] = self._gloo_group(ranks=team)
+            group = own_groups.get(team) if team in existing else dist.new_group(team)
+            cpu_group = group
+            if "cpu:" not in dist.get_backend_config():  # NCCL can't send offloaded weights
+                cpu_group = self._gloo_group(ranks=team)
+            self._team_groups[team, False] = group
+            self._team_groups[team, True] = cpu_group
 
     # ------------------------------------------------------------ in background threads
 
@@ -335,7 +369,7 @@ class Ranks:
             if tensor.numel():
                 with explain_lost_connection():
                     dist.send(tensor, to, group=group)
-                self.num_bytes[0] += tensor.nbytes
+                self.num_sent_bytes += tensor.nbytes
 
     def receive(self, kind: Any, source: int) -> Any:
         """Receive the value of a `send`. Then call `receive_into` for each of its tensors."""
@@ -354,7 +388,7 @@ class Ranks:
                     source,
                     group=self._to_first_group if self.is_first else self._from_first_group,
                 )
-            self.num_bytes[1] += tensor.nbytes
+            self.num_received_bytes += tensor.nbytes
 
 
 def _text(padded: bytes) -> str:

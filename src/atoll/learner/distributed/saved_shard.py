@@ -1,5 +1,8 @@
 """Saves a process's shard of the published model to disk, so that a restart downloads little.
 
+The *shard* is this process's part of the last merged model, and an *install* updates one fragment
+(a group of tensors) of it to a new version.
+
 Each fragment has one file, which a background thread rewrites after an install. Writing is
 rate-limited, so a file may be a few versions old. A restarted site then only downloads the
 increments since that version.
@@ -109,7 +112,11 @@ class SavedShard:
     """Saves the shard `values` in `folder`, and loads it from there. Does nothing without a folder.
 
     `about` comes from `about_shard`. `machine_bytes` is the size of all shards on the site's
-    fullest machine, which determines how often a fragment may be saved.
+    fullest machine, which determines how often a fragment may be saved. `share_done` returns the
+    run's progress, which is recorded in each file.
+
+    The writing thread reads `values` without a lock, so that it never delays an install. Instead,
+    it discards its file if the fragment has changed meanwhile (`_current`).
     """
 
     def __init__(
@@ -123,11 +130,17 @@ class SavedShard:
         self._folder, self._about, self._values = folder, about, values
         self._share_done = share_done
         self._pause_s = max(EVERY_S, machine_bytes / WRITTEN_PER_S)
+        """The least time between two saves of the same fragment."""
         self._saved_s = [-math.inf] * len(values)
+        """For each fragment, when `is_due` last said to save it."""
         self._current: list[Version | None] = [None] * len(values)
+        """For each fragment, the version in `values`. None until installed, and during updates."""
         self._written: list[Version | None] = [None] * len(values)
-        self._is_stopped = self._has_warned = False
+        """For each fragment, the version that this process has last written to disk, if any."""
+        self._is_stopped = False
+        self._has_warned = False
         self.description: ShardDescription | None = None
+        """The content of `shard.json`. `join` sets it before the first install."""
         self._save_queue = queue.SimpleQueue[tuple[int, Version] | None]()
         self._thread = new_thread("shard", self._run, on_crash=log_crash)
 
@@ -147,7 +160,9 @@ class SavedShard:
         return version
 
     def is_due(self, fragment: int) -> bool:
-        """Whether to save the version that is installed next."""
+        """Whether to save the version that is installed next. Returning True starts the pause until
+        the fragment's next save.
+        """
         if self._folder is None or time.monotonic() < self._saved_s[fragment] + self._pause_s:
             return False
         self._saved_s[fragment] = time.monotonic()
@@ -162,7 +177,7 @@ class SavedShard:
         yield
         self._current[fragment] = version
         if saves and self._folder is not None:
-            if self._thread.ident is None:
+            if self._thread.ident is None:  # it hasn't been started yet
                 self._thread.start()
             self._save_queue.put((fragment, version))
 
@@ -209,10 +224,12 @@ class SavedShard:
                 delete_file(temporary)
 
     def _write(self, temporary: Path, fragment: int, version: Version) -> None:
-        if self._current[fragment] is not version:
+        """Write a fragment to `temporary`, and rename that over the fragment's file."""
+        if self._current[fragment] is not version:  # a newer install has come first
             return
         values, folder = self._values[fragment], temporary.parent
         folder.mkdir(parents=True, exist_ok=True)
+        # Write the description with the first file, as the folder may have one from another run.
         is_described = any(self._written) and (folder / DESCRIPTION).exists()
         if self.description is not None and not is_described:
             write_whole(folder / DESCRIPTION, msgspec.json.encode(self.description).decode())

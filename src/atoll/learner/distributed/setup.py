@@ -17,6 +17,7 @@ import msgspec
 from rich.filesize import decimal
 
 from atoll.common.machine import free_disk_bytes, free_memory_bytes
+from atoll.learner.channel import Channel
 from atoll.learner.distributed.division import Box, Division
 from atoll.learner.distributed.model_access import ModelAccess
 from atoll.learner.distributed.operations import Operations
@@ -24,7 +25,6 @@ from atoll.learner.distributed.ranks import Alone, Ranks
 from atoll.learner.distributed.saved_shard import SavedShard, about_shard
 from atoll.learner.distributed.shard import ModelShard
 from atoll.learner.distributed.weights import Weights
-from atoll.learner.driver import Channel
 from atoll.tensors import Layout
 from atoll.tensors.fastest import FASTEST
 from atoll.tensors.published import Version

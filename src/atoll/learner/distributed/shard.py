@@ -17,8 +17,12 @@ differences from different versions could make a variance negative. So a pseudo-
 their values, and an install always overwrites them.
 
 The shard is updated in place (`advance`) after the install, so there is never a second copy. This
-module never touches the model: values are passed in and out in a `Staging`. For the terms slice,
-portion and block, see `division.py`.
+module never touches the model: values are passed in and out in a `Staging`.
+
+A fragment is transferred in files called *tiles*, made of *blocks* of `ALIGN` (256) values.
+A *slice* is a range of one tensor that this process owns, and its *portion* of a tile is all blocks
+that contain such slices (`division.py`). A portion is processed in cache-sized *windows*. In a
+window, values of other processes may lie between the slices: they are filled in, or skipped.
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ class _Window(NamedTuple):
     """
 
     at: slice
+    """The window's range in its portion."""
     dtype: torch.dtype
     overlaps: list[_Overlap]
 
@@ -124,13 +129,17 @@ class ModelShard:
             shared = torch.empty(len(portion.shared), ALIGN, dtype=torch.float32, device=HOST)
             for window in windows:
                 published, start = values[window.at], window.at.start
-                model = published if copied is None else _gathered(window, copied, published)
+                model = published if copied is None else _gather_window(window, copied, published)
                 if codec is not None and not portion.tile.is_buffer:
+                    # A pseudo-gradient of parameters: encode the change.
                     self._kernels.cut_(model, published, file, start)
                     if len(shared):  # rare, so recompute the change that the kernel discards
                         _keep_shared(portion, start, change_of(model, published), shared)
                 else:
-                    if codec is not None:  # a bf16 model only has a rounded copy of a buffer
+                    # A lossless copy, or a pseudo-gradient of module buffers: encode the values.
+                    if codec is not None:
+                        # A bf16 model only has a rounded copy of a buffer. Where that hasn't
+                        # changed, send the exact published value instead.
                         model = torch.where(model == published.to(model.dtype), published, model)
                     own = _only_own(window, model)
                     encode_range(file.codec, own, file.arrays, start)
@@ -152,19 +161,23 @@ class ModelShard:
     ) -> None:
         """Decode an install into `out`. With `keeps`, the result has to be added to the model's
         parameters. Otherwise it replaces them. The shard doesn't change.
+
+        `updates` has an item for each portion. So has `accepted`, this learner's pseudo-gradient
+        that the new version contains with the factor `scale`, unless it is empty.
         """
         for number, (portion, values, windows) in enumerate(self._portions_of(fragment)):
-            (full, increments), adds = updates[number], keeps and not portion.tile.is_buffer
+            full, increments = updates[number]
+            adds = keeps and not portion.tile.is_buffer
             terms = [(increment, 1.0) for increment in increments]
             if adds and accepted:
                 terms.append((accepted[number], -scale))
             for window in windows:
                 at, published = window.at, values[window.at]
                 base = published if full is None else _decoded(full, at)
+                subtracted = published if adds else None
                 with _scattering(window, out) as target:
-                    self._kernels.install_(
-                        target, base, terms, at.start, published if adds else None
-                    )
+                    # target = rounded(base + the weighted terms) - rounded(subtracted)
+                    self._kernels.install_(target, base, terms, at.start, subtracted)
 
     def advance(self, fragment: int, updates: list[TileUpdate]) -> int:
         """Update the shard to the next version. Returns this process's term of the version's
@@ -176,7 +189,9 @@ class ModelShard:
         for _, values, windows in self._portions_of(fragment):
             full, increments = updates.pop(0)
             for at, _, overlaps in windows:
-                window = values[at] if full is None else values[at].copy_(_decoded(full, at))
+                window = values[at]
+                if full is not None:
+                    window.copy_(_decoded(full, at))
                 self._kernels.add_(window, [(increment, 1.0) for increment in increments], at.start)
                 total += sum(sum_of_bits(window[overlap.in_window]) for overlap in overlaps)
         return total % 2**32
@@ -204,10 +219,13 @@ def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> Til
     files = [encoded.file for _, encoded in portions]
     if len(files) == 1:
         return files[0]
-    is_mixed = any(file.codec != files[0].codec for file in files)  # lossless, several dtypes
+    # In a lossless copy, one process may have only bf16 tensors, and another also fp32 ones.
+    is_mixed = any(file.codec != files[0].codec for file in files)
     whole = TileFile.empty("fp32" if is_mixed else files[0].codec, tile.size)
     for (portion, _), file in zip(portions, files, strict=True):
         _put(whole, portion.blocks, TileFile.of("fp32", file.values()) if is_mixed else file)
+    # A block with several owners now has only one owner's values. Rebuild each such block from
+    # the unencoded copies, and encode it here.
     numbers = torch.arange(tile.size // ALIGN, device=HOST)
     shared = torch.cat([numbers[portion.blocks][portion.shared] for portion, _ in portions])
     if len(shared):
@@ -220,6 +238,7 @@ def put_together(tile: Tile, portions: Sequence[tuple[Portion, Encoded]]) -> Til
 
 
 def _put(whole: TileFile, blocks: Tensor | slice, file: TileFile) -> None:
+    """Copy all blocks of `file` to the indices `blocks` of `whole`."""
     for target, source in zip(by_block(whole), by_block(file), strict=True):
         target[blocks] = source
 
@@ -239,16 +258,22 @@ def _windows_of(portion: Portion, dtypes: Dtypes) -> list[_Window]:
             last = windows[-1] if windows else None
             if last is None or last.dtype != dtype or end - last.at.start > WINDOW_NUMEL:
                 windows.append(_Window(slice(start // ALIGN * ALIGN, end), dtype, []))
+            # Extend the last window to the end of this range.
             first, overlaps = windows[-1].at.start, windows[-1].overlaps
             windows[-1] = _Window(slice(first, end), dtype, overlaps)
-            in_window: slice | Tensor = slice(start - first, stop - first)
-            in_slice = slice(start - placed.at, stop - placed.at)
-            if placed.mask is not None:
-                in_window = placed.mask[in_slice].nonzero().flatten().add_(start - first).int()
-                done = int(placed.mask[: in_slice.start].count_nonzero())
-                in_slice = slice(done, done + len(in_window))
-            overlaps.append(_Overlap(placed.slice, in_slice, in_window))
+            overlaps.append(_overlap_of(placed, start, stop, window_start=first))
     return windows
+
+
+def _overlap_of(placed: Placed, start: int, stop: int, window_start: int) -> _Overlap:
+    """Locate a slice's values from `start` to `stop`. All arguments are indices in the portion."""
+    in_range = slice(start - placed.at, stop - placed.at)
+    if placed.mask is None:
+        return _Overlap(placed.slice, in_range, slice(start - window_start, stop - window_start))
+    # Other processes' values lie in between, so list the indices, and count only this slice's.
+    indices = placed.mask[in_range].nonzero().flatten().add_(start - window_start).int()
+    num_before = int(placed.mask[: in_range.start].count_nonzero())
+    return _Overlap(placed.slice, slice(num_before, num_before + len(indices)), indices)
 
 
 def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
@@ -258,7 +283,7 @@ def _bounds(placed: Placed) -> Iterator[tuple[int, int]]:
         yield max(start, placed.at), min(start + WINDOW_NUMEL, stop)
 
 
-def _gathered(window: _Window, copied: Staging, published: Tensor) -> Tensor:
+def _gather_window(window: _Window, copied: Staging, published: Tensor) -> Tensor:
     """The model's values in a window, in host memory. Values that other processes own are filled in
     from `published`, so that their change is zero.
     """

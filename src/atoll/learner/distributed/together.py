@@ -1,5 +1,8 @@
 """Keeps the processes of one learner in step, so that all do the same cuts and installs together.
 
+A *cut* copies a fragment of the model for upload, and an *install* writes a merged version of it.
+The driver, a thread in the first process that talks to the syncer, orders these operations.
+
 At each boundary (between two optimizer steps), every process sends a `RankStatus` that says how
 many operations it is ready to do, and reads the statuses from the previous boundary. If an
 operation was ready in every process then, they all do it now. Because the statuses are one step
@@ -24,16 +27,19 @@ from atoll.common.links import LinkError
 from atoll.core import events as ev
 from atoll.core.messages import RunProgress
 from atoll.core.reasons import Reason
+from atoll.learner.channel import Channel, Crossed, StepReport
 from atoll.learner.distributed.lifeline import Lifeline
 from atoll.learner.distributed.operations import Operation, Operations
 from atoll.learner.distributed.ranks import EVERY_PROCESS, Ranks, RankStatus
-from atoll.learner.driver import Channel, Crossed, LearnerDriver, StepReport
+from atoll.learner.driver import LearnerDriver
 from atoll.learner.errors import LearnerOverError
 
 MIN_PATIENCE_S = 5.0
 """When leaving, wait at least this long for the other processes to end their loops."""
 PAUSE_S = 0.01
 """The pause between boundaries when no steps are being taken."""
+HASTY_STOP_S = 0.1
+"""How long to wait for a background thread if the other processes may be gone."""
 RUNNING, ENDED, FAILED, CRASHED = range(4)
 """The values of `RankStatus.end`. `CRASHED` means that one of Atoll's threads has raised."""
 _PROGRESS = msgspec.json.Decoder(RunProgress)
@@ -46,7 +52,11 @@ class Together:
     """
 
     can_leave_alone = False
+    """After Ctrl-C or an error, the others may be gone, so the remaining work can't be sent."""
     steps_ahead = 2
+    """How many steps the loop finishes after the driver has heard that it has to stop. That is one
+    more than with a single process, because the statuses are one step old.
+    """
 
     def __init__(
         self, ranks: Ranks, operations: Operations, channel: Channel, driver: LearnerDriver | None
@@ -62,14 +72,20 @@ class Together:
         self.tokens = 0
         """Tokens that all processes have trained on, as of the previous boundary."""
         self.leaves_within_s = math.inf
-        """See `StepReport`. Also finite once a process has ended its loop."""
+        """How long leaving may take. Infinite until a process gets a signal, or ends its loop."""
         self.now_s = 0.0
         """The first process's clock, so that all processes agree on deadlines."""
         self._lifeline = Lifeline(ranks)
         self._num_done = 0
+        """How many operations have been carried out, in total."""
         self._num_steps = 0
-        self._out_of_step, self._raise_at_step = "", 0
+        """How many steps this process's optimizer has taken."""
+        self._out_of_step = ""
+        """The error message, once the processes were seen at different optimizer steps."""
+        self._raise_at_step = 0
+        """The step after which every process raises that error."""
         self._statuses: list[RankStatus] = []
+        """Every process's status at the previous boundary. Empty until the second boundary."""
 
     def count_steps_of(self, optimizer: Optimizer) -> RemovableHandle:
         """Count the optimizer's steps, to notice when processes are out of step."""
@@ -96,7 +112,8 @@ class Together:
         """Cross a boundary: do the operations that were ready in all processes at the previous
         boundary, and send this process's status.
 
-        This only waits for processes that haven't yet reached the previous boundary.
+        This only waits for processes that haven't yet reached the previous boundary. `is_closing`
+        says that this process's loop has ended, and `stop` ends `cross_until` in all processes.
         """
         self._raise_if_out_of_step()
         statuses = self._statuses = self.ranks.finish_gather()
@@ -107,9 +124,8 @@ class Together:
             if num_done > self._num_done:
                 done = self.operations.carry_out(num_done - self._num_done)
                 self._num_done = num_done
-        status = self._own_status(
-            report, is_closing, stop
-        )  # before the syncer can answer this report
+        # Take the status first, so that it can't yet contain the syncer's answer to this report.
+        status = self._own_status(report, is_closing, stop)
         if self.driver is not None:
             self.driver.tell(Crossed(report._replace(tokens=self.tokens), done))
         self.ranks.start_gather(status)
@@ -123,11 +139,9 @@ class Together:
             self.cross(report, is_closing=is_closing, stop=stop)
             if self.channel.cause is not None:
                 return
-            if (
-                self._statuses
-                and self._statuses[0].stop
-                and self._statuses[0].is_closing == is_closing
-            ):
+            # The first process may have asked to stop an earlier call, before it began to close.
+            first = self._statuses[0] if self._statuses else None
+            if first is not None and first.stop and first.is_closing == is_closing:
                 return
             time.sleep(PAUSE_S)
 
@@ -161,23 +175,25 @@ class Together:
 
     def leave(self, report: StepReport, leave: ev.LeaveAsked) -> None:
         """Send the remaining work once every process has ended its loop."""
-        until_s, limit_s = math.inf, leave.limit_s
+        limit_s = leave.limit_s
+        until_s = math.inf  # until the driver has been asked to leave
 
         def should_stop(driver: LearnerDriver) -> bool:
+            """Ask the driver to leave once all loops have ended, and then wait for it."""
             nonlocal until_s
             channel = driver.channel
-            if (
-                math.isinf(until_s)
-                and self._statuses
-                and all(status.is_closing for status in self._statuses)
-            ):
+            are_all_closing = bool(self._statuses) and all(
+                status.is_closing for status in self._statuses
+            )
+            if are_all_closing and math.isinf(until_s):
                 left_s = min(limit_s, self.leaves_within_s)
                 until_s = time.monotonic() + left_s
                 driver.tell(replace(leave, limit_s=left_s))
             is_over = channel.over is not None and self.operations.is_idle
             return is_over or time.monotonic() > until_s
 
-        # After the run's end, every loop has ended, and a process that is late is saving.
+        # While the run goes on, another process may never end its loop, so don't wait long for it.
+        # After the run's end, every loop has ended. A late process is then saving, and gets time.
         if self.channel.over is None:
             self.ranks.patience_s = max(limit_s, MIN_PATIENCE_S)
         report = report._replace(leaves_within_s=min(limit_s, report.leaves_within_s))
@@ -201,7 +217,7 @@ class Together:
         self._lifeline.close(says_goodbye=False)
         if self.driver is not None:
             self.driver.wait_until_ended(limit_s)
-        self.operations.stop(limit_s if is_in_order else 0.1)
+        self.operations.stop(limit_s if is_in_order else HASTY_STOP_S)
 
     def _apply_statuses(self, statuses: Sequence[RankStatus]) -> None:
         """Update `channel` and the totals from the statuses of all processes."""
@@ -226,7 +242,8 @@ class Together:
         if first.end == RUNNING:
             channel.trouble = first.text
         elif first.end != CRASHED:
-            channel.over, channel.failed = Reason(first.code, first.text), first.end == FAILED
+            channel.over = Reason(first.code, first.text)
+            channel.failed = first.end == FAILED
 
     def _raise_if_out_of_step(self) -> None:
         """Raise after the same step in every process, so that none of them hangs."""

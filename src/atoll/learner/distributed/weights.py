@@ -46,7 +46,7 @@ class Weights(Mapping[str, Tensor]):
         """Which part of the whole tensor this process has."""
         return Box.of(self.given[name])
 
-    def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
+    def update_model(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
         """After these tensors were written, update the copies that the forward pass uses. All
         processes call this together. `boxes` says, by rank, which parts each process has.
         """

@@ -7,6 +7,10 @@ the copy, Atoll updates the model from it:
     stages 1 and 2    every process has the whole model, so each broadcasts its range
     stage 3           the model is partitioned in the same way, and gathered when it is used
 
+In DeepSpeed's names, *hp* (high precision) is the fp32 copy, *lp* (low precision) is the model's
+own parameter, and a *fragment* is one process's range of a parameter
+(not one of Atoll's fragments).
+
 DeepSpeed's public functions for this gather or copy whole tensors, so this file uses some of its
 internal attributes. `tests/learner/distributed/test_zero.py` checks them against the real package.
 """
@@ -57,10 +61,10 @@ def engine_of(parameters: Iterable[Tensor]) -> Any:
     # We may be given the engine, the model inside it or bare tensors, with or without an optimizer.
     # These needn't refer to their engine, but every engine refers to its class, so search from
     # there. `gc.get_objects()` would crash any other thread that is building a tuple.
-    places = set(map(place_of, parameters))
+    addresses = set(map(place_of, parameters))
     referrers = gc.get_referrers(*_with_subclasses(kind))
     for engine in [referrer for referrer in referrers if issubclass(type(referrer), kind)]:
-        if not places.isdisjoint(map(place_of, engine.parameters())):
+        if not addresses.isdisjoint(map(place_of, engine.parameters())):
             why = _why_unsupported(engine)
             if why:
                 raise JoinError(f"this DeepSpeed setup can't join a run: {why}")
@@ -87,12 +91,14 @@ def _why_unsupported(engine: Any) -> str:
         return 'it swaps weights out to a disk. Offload with "device": "cpu" instead of "nvme"'
     if getattr(optimizer, "zenflow", False):
         return "ZenFlow updates the weights in the background. Remove it from the config"
-    if not _flat_copies(optimizer) and getattr(optimizer, "optimizer", None) is not None:
+    is_wrapper = getattr(optimizer, "optimizer", None) is not None  # as for fp16 without ZeRO
+    if is_wrapper and not _flat_copies(optimizer):
         return 'its fp32 weights can\'t be reached. Set "zero_optimization": {"stage": 1}'
     return ""
 
 
 def _flat_copies(optimizer: Any) -> list[Tensor]:
+    """This process's fp32 copy, as one flat tensor for each group; empty if there is no copy."""
     found = (list(getattr(optimizer, name)) for name in FLAT_COPIES if hasattr(optimizer, name))
     return next(found, [])
 
@@ -102,28 +108,33 @@ class ZeroWeights(Weights):
 
     def __init__(self, tensors: Mapping[str, Tensor], engine: Any):
         super().__init__(tensors, engine.module)
-        self._optimizer, self._is_stage_3 = engine.optimizer, engine.zero_optimization_stage() == 3
+        self._optimizer = engine.optimizer
+        self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._trained: dict[str, Any] = {
             name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)
         }
+        # DeepSpeed sets this attribute on every parameter that its optimizer trains.
+        link_to_copy = "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"
         for name, tensor in self._trained.items():
-            if not hasattr(tensor, "_z3_optimizer" if self._is_stage_3 else "_hp_mapping"):
+            if not hasattr(tensor, link_to_copy):
                 raise ValueError(f"DeepSpeed's optimizer doesn't train {name}: freeze it")
 
     def __getitem__(self, name: str) -> Tensor:
+        """A view of this process's range of a parameter. Writing to it changes the fp32 copy."""
         if name not in self._trained:
             return super().__getitem__(name)
         parameter = self._trained[name]
         if self._is_stage_3:
             optimizer = self._optimizer
+            # Despite its name, this also locates the parameter in the flat fp32 copy.
             group, start, _ = optimizer.grad_position[optimizer.get_param_id(parameter)]
             flat: Tensor = _flat_copies(optimizer)[group]
             return flat.detach().narrow(0, start, self.box(name).numel)
         mapping = parameter._hp_mapping  # noqa: SLF001
-        if mapping is None:  # other processes have all of this parameter
+        if mapping is None:  # other processes have all of this parameter, so our range is empty
             return _flat_copies(self._optimizer)[0].detach()[:0]
-        found: Tensor = mapping.hp_fragment.detach()
-        return found
+        fp32_range: Tensor = mapping.hp_fragment.detach()
+        return fp32_range
 
     def box(self, name: str) -> Box:
         """Which range of the flattened tensor this process has."""
@@ -132,18 +143,18 @@ class ZeroWeights(Weights):
         parameter = self._trained[name]
         whole = torch.Size(shape_of(parameter)).numel()
         mapping = getattr(parameter, "_hp_mapping", None)
-        if self._is_stage_3:  # the last ranges are padded
+        if self._is_stage_3:  # equal ranges by rank, padded beyond the tensor's end
             numel = parameter.ds_tensor.ds_numel
             start = min(whole, numel * dist.get_rank(parameter.ds_process_group))
         elif mapping is not None:
             start, numel = mapping.lp_fragment_address.start, mapping.lp_fragment_address.numel
         else:
-            start, numel = 0, 0
-        return Box((whole,), (start,), (min(numel, whole - start),))
+            start, numel = 0, 0  # other processes have all of this parameter
+        return Box(whole=(whole,), start=(start,), shape=(min(numel, whole - start),))
 
-    def changed(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
-        """Copy these tensors from the fp32 copy into the model. All processes call this
-        together.
+    def update_model(self, names: Sequence[str], boxes: Sequence[Boxes]) -> None:
+        """Copy these tensors from the fp32 copy into the model. This runs collectives, so all
+        processes have to call it together. `boxes` has every process's ranges, by rank.
         """
         trained = {name: self._trained[name] for name in names if name in self._trained}
         with explain_lost_connection():
@@ -154,6 +165,7 @@ class ZeroWeights(Weights):
                     self._update_whole(name, parameter.detach().view(-1), boxes)
 
     def _update_whole(self, name: str, flat: Tensor, boxes: Sequence[Boxes]) -> None:
+        """For stages 1 and 2: each process writes its range into `flat`, and broadcasts it."""
         for rank, of_rank in enumerate(boxes):
             box = of_rank[name]
             if box.numel:
@@ -165,33 +177,49 @@ class ZeroWeights(Weights):
     def _update_partitions(self, trained: Mapping[str, Any]) -> None:
         """For stage 3: update the model's partitions, as DeepSpeed does at the end of its step."""
         optimizer = self._optimizer
-        optimizer.empty_partition_cache()
+        optimizer.empty_partition_cache()  # drop the gathered parameters, which are out of date
         for name, parameter in trained.items():
             values = self[name]
             parameter.ds_tensor.detach()[: len(values)].copy_(values)
-        small = optimizer.persistent_parameters  # these always stay gathered
+        small = optimizer.persistent_parameters  # these always stay gathered, so gather them again
         if small:
             small[0].all_gather(small)
-        optimizer.invalidate_secondary_tensor()
+        optimizer.invalidate_secondary_tensor()  # ZeRO++ keeps a second copy on each machine
 
 
 class ZeroSteps(Optimizer):
     """Presents an engine's optimizer as a torch `Optimizer`, so that step hooks run once per step.
 
-    Hooks on the torch optimizer inside the engine wouldn't do: it steps once for each parameter
-    group, and before the model is updated.
+    Atoll needs torch's step hooks, which ZeRO's optimizer doesn't have. Hooks on the torch
+    optimizer inside ZeRO's wouldn't do: that steps once for each parameter group, and before the
+    model is updated. So the constructor redirects ZeRO's `step` through this object:
+
+        engine.step()
+          engine.optimizer.step()    patched to call:
+            ZeroSteps.step()         torch runs the step hooks around this
+              `_original_step()`     ZeRO's real step
+
+    Use `of`, so that an engine is only patched once.
     """
 
     def __init__(self, engine: Any):
-        zero, flats = engine.optimizer, _flat_copies(engine.optimizer)
-        super().__init__([torch.empty(0, device=HOST)], zero.optimizer.defaults)
-        self._zero, self._step, self.state = zero, zero.step, zero.optimizer.state
-        self.inner_name = type(zero.optimizer).__name__
-        # Stage 3 fills its groups only during a step.
-        rest = [] if any(group["params"] for group in zero.optimizer.param_groups) else flats
-        self.param_groups = [*zero.optimizer.param_groups, {"params": rest}]
-        wrap(zero, "step", lambda _, *args, **options: self.step(*args, **options))
-        zero.step.zero_steps = self
+        zero = engine.optimizer
+        inner = zero.optimizer  # such as torch's AdamW
+        # This sets up the hooks. It refuses an empty list, so pass a dummy, which is dropped below.
+        super().__init__([torch.empty(0, device=HOST)], inner.defaults)
+        self._zero = zero
+        self._original_step = zero.step
+        self.inner_name = type(inner).__name__
+        """The class of the real optimizer, which decides how its settings may be scaled."""
+        # Share the inner optimizer's state and groups, so that a hook which scales the learning
+        # rate here changes the real one.
+        self.state = inner.state
+        # Stage 3 fills its groups only during a step, so list its tensors in an extra group.
+        has_tensors = any(group["params"] for group in inner.param_groups)
+        extra_group = {"params": [] if has_tensors else _flat_copies(zero)}
+        self.param_groups = [*inner.param_groups, extra_group]
+        wrap(zero, "step", lambda _original, *args, **options: self.step(*args, **options))
+        zero.step.zero_steps = self  # where `of` finds this object again
 
     @classmethod
     def of(cls, engine: Any) -> ZeroSteps:
@@ -205,4 +233,4 @@ class ZeroSteps(Optimizer):
 
     def step(self, *args: Any, **options: Any) -> Any:
         """Run DeepSpeed's optimizer step."""
-        return self._step(*args, **options)
+        return self._original_step(*args, **options)

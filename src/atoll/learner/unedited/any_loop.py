@@ -58,7 +58,8 @@ class _GuessedSite(Site):
 
     def __init__(self, guesses: str) -> None:
         super().__init__()
-        self._guesses, self._finds_loader = guesses, True
+        self._guesses = guesses
+        self._finds_loader = True
 
     @property
     def runtime(self) -> LearnerRuntime:
@@ -70,6 +71,7 @@ class _GuessedSite(Site):
         for model in models:
             self.watch(model)
         self._dealer.follow(models, loader)
+        # These steps' batches were drawn before joining, so they are the same at every site.
         self._inputs.prefetched_steps = 1 + self._dealer.num_prefetched
         atexit.register(self._warn_if_crashed)
 
@@ -94,14 +96,17 @@ class AnyLoop:
     def __init__(self) -> None:
         self._learner: LearnerRuntime | None = None
         self._last_lines: LastLines | None = None
+        """Gives the final model to the code after the loop. None before joining."""
         self._trained: dict[Optimizer, set[int]] = {}
         """The ids of each optimizer's trained parameters, in the order of the optimizers' first
         steps."""
         self._num_skipped = 0
+        """How many optimizer steps were turned into no-ops. Reset by the first reported step."""
 
     @property
     def is_responsible(self) -> bool:
         """Whether this object handles the training. False if the script has joined by itself."""
+        # Before anybody has joined, both are None.
         return current_learner() is self._learner
 
     def before_step(self, optimizer: Optimizer) -> None:
@@ -123,6 +128,7 @@ class AnyLoop:
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 parameter.grad = None  # so that this step changes nothing
+        # Is there another optimizer in this process that trains something, but hasn't stepped yet?
         is_waiting = any(
             other not in self._trained and trained_by(other) for other in all_of(Optimizer)
         )
@@ -149,7 +155,9 @@ class AnyLoop:
         working = dict(self._trained)
         for optimizer, own in self._trained.items():
             of_others = [ids for other, ids in working.items() if other is not optimizer]
-            if own <= set[int]().union(*of_others):  # a wrapper: the inner optimizers follow
+            # A wrapper's step begins before those of the optimizers inside it. So drop an optimizer
+            # if the remaining ones train all of its parameters.
+            if own <= set[int]().union(*of_others):
                 del working[optimizer]
         self._join_or_exit(list(working))
 
@@ -162,7 +170,9 @@ class AnyLoop:
             raise SystemExit(f"atoll: {error}") from None
 
     def _guess_and_join(self, optimizers: list[Optimizer], known_model: nn.Module | None) -> None:
-        corrections = terms_of("", "", SiteOptions()).job
+        """Guess the model and the job, join, and report every later step to the learner."""
+        # The user's `[job]` settings. The invite and the name come from the environment.
+        corrections = terms_of(invite="", name="", options=SiteOptions()).job
         try:
             is_known = known_model is not None and not corrections.model
             models: Any = [known_model] if is_known else models_of(optimizers, corrections.model)
@@ -175,18 +185,20 @@ class AnyLoop:
         assignment = guessed_site.assign(guessed.job)
         guessed_site.join(model, optimizers)
         learner = self._learner = guessed_site.runtime
-        if learner.data_group.group == 0:
+        if learner.data_group.group == 0:  # don't log in every data-parallel process
             log.info("found %s, trained by %s", _names(models), _names(optimizers))
             if not assignment.ends_itself:
                 log.warning(OWN_LENGTH)
         last_lines = self._last_lines = LastLines(learner, model, guessed.script)
+        # The script can wait for the final model only if the run ends when its sites' loops do.
         ends_run = assignment.ends_itself or site.is_under_up()
         last_lines.watch(models, may_wait=ends_run and assignment.batch != "guest")
         guessed_site.follow(models, guessed.loader)
 
         def report_step() -> None:
             learner.show(**{LEARNING_RATE_METRIC: max(map(rate_of, optimizers))})
-            if not guessed_site.step(applied=not self._num_skipped):
+            # The first report is for the step in which we joined, whose gradients were dropped.
+            if not guessed_site.step(applied=self._num_skipped == 0):
                 last_lines.run_has_ended()
             self._num_skipped = 0
             last_lines.stepped()

@@ -6,7 +6,8 @@ can add their own functions with an entry point.
 
 A known trainer gets Atoll's integration when it starts to train. Until then, `AnyLoop` watches for
 an optimizer step, in case the script has its own loop. A script that calls Atoll itself is left
-alone.
+alone. `continue_curves` makes a restarted trainer's logger, such as TensorBoard, continue the same
+curve instead of starting a new one.
 
 The library is usually still being imported when these functions run, so most imports are deferred.
 """
@@ -44,10 +45,14 @@ def watch_optimizers(torch: ModuleType) -> None:
             _any_loop().before_step(optimizer)
 
     def may_be_any_loop() -> bool:
+        """Whether this may still be a script's own loop, which doesn't call Atoll."""
         if _has_trainer:
             return False
-        return not _has_learner() if _loop is None else bool(_loop.is_responsible)
+        if _loop is None:  # no optimizer has stepped yet
+            return not _has_learner()
+        return bool(_loop.is_responsible)
 
+    # Every training imports torch, so this is also the place for the general setup.
     os.environ[site.DATA_SOURCE] = data_source(sys.argv[1:])
     _forward_warnings()
     own_files.note_written_files()
@@ -92,7 +97,8 @@ def _forward_warnings() -> None:
     reported = set[str]()
 
     def forward(record: logging.LogRecord) -> bool:
-        is_lasting = not hasattr(record, "is_passing")  # `up` would still show it days later
+        # Leave out a temporary problem, such as an outage. `up` would still show it days later.
+        is_lasting = not hasattr(record, "is_passing")
         if record.levelno >= logging.WARNING and is_lasting and record.msg not in reported:
             reported.add(record.msg)
             site.tell_supervisor("warning", record.getMessage())
@@ -152,7 +158,7 @@ def join_transformers(module: ModuleType) -> None:
 
         continue_curves(trainer, os.environ[site.CURVE])
         own_files.note_if_moved(str(trainer.args.output_dir))
-        if _takes_over(trainer.callback_handler.callbacks, AtollCallback):
+        if _note_trainer_start(trainer.callback_handler.callbacks, AtollCallback):
             trainer.add_callback(AtollCallback())
 
     _before(module.Trainer, "train", add_callback)
@@ -167,7 +173,7 @@ def join_lightning(module: ModuleType) -> None:
 
         continue_curves(trainer, os.environ[site.CURVE])
         move_checkpoints(trainer)  # before it looks for one to resume from
-        if _takes_over(trainer.callbacks, AtollCallback):
+        if _note_trainer_start(trainer.callbacks, AtollCallback):
             trainer.callbacks.insert(0, AtollCallback())
 
     _before(module.Trainer, "fit", add_callback)
@@ -176,8 +182,9 @@ def join_lightning(module: ModuleType) -> None:
 def join_torchtitan(module: ModuleType) -> None:
     """Make torchtitan's `Trainer` a learner. Versions before 0.4 count as unknown loops."""
     version = re.findall(r"\d+", getattr(sys.modules["torchtitan"], "__version__", ""))
+    # A clone that isn't installed has no version, so also look for an attribute of version 0.4.
     if [*map(int, version)] < [0, 4] and not hasattr(module.Trainer, "engine_cls"):
-        return  # a clone that isn't installed has no version
+        return
 
     def prepare(_: Any) -> None:
         from atoll.integrations.torchtitan import continue_curve
@@ -190,14 +197,14 @@ def join_torchtitan(module: ModuleType) -> None:
     def connect(trainer: Any) -> None:
         from atoll.integrations.torchtitan import TitanLearner
 
-        if _takes_over([], TitanLearner):
+        if _note_trainer_start([], TitanLearner):
             TitanLearner(trainer).connect()
 
     _before(module.Trainer, "__init__", prepare)
     _before(module.Trainer, "train", connect)
 
 
-def _takes_over(callbacks: list[object], integration: type) -> bool:
+def _note_trainer_start(callbacks: list[object], integration: type) -> bool:
     """Record that a known trainer is starting. Returns whether Atoll has to add its `integration`,
     which it doesn't if the script has added that or has joined by itself.
     """

@@ -42,7 +42,7 @@ from atoll.core.outcomes import RunEnded
 from atoll.learner.adapter.final_model import await_end, install_final_model
 from atoll.learner.adapter.own_files import warn_if_shared
 from atoll.learner.errors import TrainingOver
-from atoll.learner.join import LocalModel
+from atoll.learner.local_model import LocalModel
 from atoll.learner.patching import not_copied, wrap
 from atoll.learner.runtime import LearnerRuntime
 from atoll.learner.site_options import SiteOptions
@@ -81,8 +81,10 @@ class LastLines:
         """Whether one of the events in the module's docstring has happened."""
         self._has_evaluated = False
         """Whether the model has been evaluated since its last step."""
-        self._may_wait = self._has_ranks = False
-        """The argument of `watch`, and whether the site had several processes then."""
+        self._may_wait = False
+        """Whether the run ends when its sites' loops do, so that its end can be waited for."""
+        self._has_ranks = False
+        """Whether the site has several processes. Only set if `_may_wait`."""
 
     def watch(self, models: Sequence[nn.Module], may_wait: bool) -> None:
         """Start watching. Without `may_wait`, the script never waits for the final model, and only
@@ -163,7 +165,9 @@ class LastLines:
             return
         if self._has_evaluated:
             log.warning(TESTED_EARLY)
-        install_final_model(learner, LocalModel(self._model, (), None, None), "", SiteOptions())
+        install_final_model(
+            learner, LocalModel(self._model, optimizers=()), invite="", options=SiteOptions()
+        )
         for optimizer in learner.optimizers:
             optimizer.register_step_pre_hook(lambda *_: site.refuse(TRAINS_ON))
 
@@ -188,7 +192,7 @@ class LastLines:
             return
         self._learner.close()
         with suppress(SystemExit):  # raised if the run is suspended; we are exiting anyway
-            await_end(self._learner, "")
+            await_end(self._learner, invite="")
             site.report(RunEnded())
 
     def _keep_own_model(self) -> None:

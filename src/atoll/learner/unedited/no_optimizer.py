@@ -50,8 +50,10 @@ class ManualUpdates:
         weights = layer.detach().flatten()[:NUM_COMPARED].to("cpu", copy=True).nan_to_num()
         before, num_updates = self._seen.get(layer, (weights, 0))
         has_changed = not torch.equal(before, weights)
-        self._seen[layer] = weights, num_updates + has_changed
-        if has_changed and num_updates + 1 == MOST_UPDATES and not _script_uses_atoll():
+        if has_changed:
+            num_updates += 1
+        self._seen[layer] = weights, num_updates
+        if has_changed and num_updates == MOST_UPDATES and not _script_uses_atoll():
             site.refuse(ADVICE)
 
 

@@ -45,6 +45,7 @@ SEEDED = {"numpy.random": "seed", "torch": "manual_seed"}
 ENTRY_POINTS = "atoll.adapters"
 """An entry point's name is the module to wait for. Its function is called with that module."""
 _adapters: dict[str, list[Any]] = {}
+"""The entry points that other packages have registered, by the module that they wait for."""
 
 
 class AfterImport:
@@ -88,6 +89,7 @@ def _find_adapters() -> None:
 
 
 def _hook(name: str, module: Any) -> None:
+    """Call a module's function from `HOOKS`. If this Python lacks Atoll, refuse to train."""
     try:
         hooks = importlib.import_module("atoll.learner.unedited.hooks")
     except (ImportError, SyntaxError):

@@ -41,20 +41,27 @@ def data_source(arguments: Sequence[str]) -> str:
 
 def _data_among(arguments: Sequence[str]) -> Iterator[str]:
     """Yield the values that name data, from options, `key=value` and positional arguments."""
-    option = ""
-    for argument in arguments:
-        key, has_value, value = argument.partition("=")
-        if argument.startswith("-"):
-            option = key.lstrip("-")
-        if not has_value:
-            key, value = ("", "") if argument.startswith("-") else (option, argument)
-        key = key.lstrip("-+")
+    for key, value in _keys_and_values(arguments):
         if DATA_KEY.fullmatch(key):
             yield value
         elif value.endswith(CONFIGS):
             yield from _data_in(Path(value))
         elif not key and not NOT_DATA.fullmatch(value):
             yield value
+
+
+def _keys_and_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each value with the name of its option. The name is "" for a positional argument."""
+    last_option = ""
+    for argument in arguments:
+        key, equals_sign, value = argument.partition("=")
+        is_option = argument.startswith("-")
+        if is_option:
+            last_option = key.lstrip("-")
+        if equals_sign:  # `--key=value`, or Hydra's `key=value` and `+key=value`
+            yield key.lstrip("-+"), value
+        elif not is_option:  # it belongs to the last option, as in `--files a b`
+            yield last_option.lstrip("-+"), argument
 
 
 def _data_in(config: Path) -> Iterator[str]:

@@ -1,8 +1,15 @@
-"""Guesses the `Job` of an unedited loop: its data, its gradient accumulation and its length.
+"""Guesses what a training loop that doesn't call Atoll would do on one machine: its `Job`.
 
-`any_loop.py` calls this during the loop's first optimizer step. The data comes from the loader that
-the loop has just read, and the length from the script's source (`script_loop.py`). The user's
-`[job]` settings override the guesses.
+`any_loop.py` calls `guess_loop` during the loop's first optimizer step. The user's `[job]` settings
+override the guesses:
+
+    guess                    taken from                                    setting
+    the dataset              the loader that the loop has just read        rows (its size)
+    gradient accumulation    accelerate, or else 1                         accumulation
+    optimizer steps          the loops in the script's source              steps
+    the smallest slice       whether the model has BatchNorm               least_rows
+
+Sites divide such a loop's work by each training on a *slice*, a part of every batch.
 """
 
 from __future__ import annotations
@@ -24,7 +31,9 @@ from atoll.learner.unedited.guess.script_loop import ScriptLoop, read_loop
 from atoll.learner.unedited.guess.training import guess_training
 
 MIN_SLICE_WITH_BATCH_NORM = 8
-"""ResNet-50 loses a point with batches of 8, and eleven with batches of 2 (arXiv 1803.08494)."""
+"""BatchNorm needs this many samples: ResNet-50 loses one point of accuracy with batches of 8, and
+eleven with batches of 2 (arXiv 1803.08494).
+"""
 LONGEST_NAME = 100
 
 
@@ -34,7 +43,9 @@ class GuessedLoop:
 
     job: Job
     loader: DataLoader[Any] | None
+    """None if the loop reads no DataLoader, or several at once."""
     script: ScriptLoop | None
+    """None if no loop was found in the script's source."""
     as_settings: str
     """The guesses for the user to read, written as the `[job]` settings that would override
     them.
@@ -43,24 +54,19 @@ class GuessedLoop:
 
 def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> GuessedLoop:
     """Guess the job of the loop that the calling thread is in. Raises LookupError if
-    `corrections.rows` matches no loader that the loop reads.
+    `corrections.rows` matches no loader that the loop reads. A correction of 0 means "not set".
     """
-    check_names()
-    script, watched = read_loop(), training_sampler(corrections.rows)
-    if watched is None:
-        data = Data()
-    elif is_stream(watched.loader):
-        data = Data(order="begun_stream")
-    else:
-        data = replace(data_of(watched.loader), batch_size=watched.batch_size)
+    check_names()  # raises if this version of torch lacks the DataLoader internals that we patch
+    script = read_loop()
+    watched = training_sampler(corrections.rows)
+    data = _guess_data(watched)
     accumulation = corrections.accumulation or _accumulation()
-    num_batches = min(LARGEST_BUDGET, script.num_steps or 0) if script else 0
     job = Job(
-        data,
-        accumulation,
-        steps=corrections.steps or num_batches // accumulation,
+        data=data,
+        accumulation=accumulation,
+        steps=corrections.steps or _guess_steps(script, accumulation),
         training=guess_training(),
-        ends_itself=True,
+        ends_itself=True,  # Atoll can't make this loop shorter or longer
         least_rows=max(MIN_SLICE_SAMPLES, corrections.least_rows or _min_slice_for(models)),
     )
     name = " and ".join(type(model).__name__ for model in models)[:LONGEST_NAME]
@@ -71,13 +77,31 @@ def guess_loop(models: Sequence[nn.Module], corrections: JobSettings) -> Guessed
     return GuessedLoop(job, None if watched is None else watched.loader, script, as_settings)
 
 
+def _guess_data(watched: WatchedSampler | None) -> Data:
+    """Describe the data of the training loader, whose sampler is `watched`."""
+    if watched is None:
+        return Data()  # nothing is known
+    if is_stream(watched.loader):
+        # The loop is already reading this IterableDataset, so it is too late to divide it.
+        return Data(order="begun_stream")
+    return replace(data_of(watched.loader), batch_size=watched.batch_size)
+
+
+def _guess_steps(script: ScriptLoop | None, accumulation: int) -> int:
+    """The loop's length in optimizer steps; 0 if it is unknown."""
+    if script is None or script.num_iterations is None:
+        return 0
+    num_batches = min(LARGEST_BUDGET, script.num_iterations)  # each iteration reads one batch
+    return num_batches // accumulation
+
+
 def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
     """The sampler of the loop's training loader; None if the loop reads no loader, or several at
     once.
 
-    With `num_samples`, choose the loader whose dataset has that size, or raise LookupError.
+    Unless `num_samples` is 0, choose the loader whose dataset has that size, or raise LookupError.
     """
-    used = samplers_read()
+    used = samplers_read()  # the most recently read is last
     if num_samples:
         sizes = {length_of(watched.loader.dataset): watched for watched in used}
         if num_samples not in sizes:
@@ -86,7 +110,11 @@ def training_sampler(num_samples: int = 0) -> WatchedSampler | None:
                 f"[job] rows is {num_samples}, but the loop's loaders have {found} samples"
             )
         return sizes[num_samples]
-    return used[-1] if used and all(watched.is_exhausted for watched in used[:-1]) else None
+    if not used:
+        return None
+    # A loader that was read to its end, such as to compute statistics, is no longer in use.
+    *earlier, latest = used
+    return latest if all(watched.is_exhausted for watched in earlier) else None
 
 
 def _accumulation() -> int:
@@ -97,6 +125,6 @@ def _accumulation() -> int:
 
 def _min_slice_for(models: Sequence[nn.Module]) -> int:
     """The fewest samples that a site's slice of a batch may have for these models."""
-    parts = (part for model in models for part in model.modules())
-    has_batch_norm = any(isinstance(part, _BatchNorm) and part.training for part in parts)
+    layers = (layer for model in models for layer in model.modules())
+    has_batch_norm = any(isinstance(layer, _BatchNorm) and layer.training for layer in layers)
     return MIN_SLICE_WITH_BATCH_NORM if has_batch_norm else MIN_SLICE_SAMPLES

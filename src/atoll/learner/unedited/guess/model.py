@@ -34,6 +34,7 @@ def models_of(optimizers: Sequence[Optimizer], class_name: str) -> list[nn.Modul
     """The models that these optimizers train. If `class_name` isn't empty, the model must have that
     class. Raises LookupError if there is no such model.
     """
+    # A module whose `__init__` hasn't run has no `_modules`.
     modules = [module for module in all_of(nn.Module) if "_modules" in vars(module)]
     trained = set[int]().union(*map(trained_by, optimizers))
     if class_name:
@@ -43,6 +44,8 @@ def models_of(optimizers: Sequence[Optimizer], class_name: str) -> list[nn.Modul
             names = ", ".join(sorted({type(module).__name__ for module in owners})) or "none"
             raise LookupError(f"[job] model is {class_name}, but the trained modules are: {names}")
         return [max(named, key=lambda module: len(list(module.modules())))]
+    # Several optimizers may share one Hugging Face model, as Muon and AdamW do. Otherwise each has
+    # its own model, as in a GAN.
     whole = _owner_of(trained, trained, modules) if len(optimizers) > 1 else None
     if whole is not None and hasattr(type(whole), "save_pretrained"):
         return [whole]
@@ -68,10 +71,12 @@ def _owner_of(own: set[int], trained: set[int], modules: list[nn.Module]) -> nn.
     all optimizers.
     """
     owners = [module for module in modules if own <= _ids_in(module)]
-    owners.sort(key=lambda module: len(list(module.modules())))
+    owners.sort(key=lambda module: len(list(module.modules())))  # innermost first
+    # Prefer the outermost Hugging Face model, so that `from_pretrained` can load the export.
     pretrained = [module for module in owners if hasattr(type(module), "save_pretrained")]
     if pretrained:
         return pretrained[-1]
+    # Otherwise go outwards, past lists and wrappers, but not into a module that also has an EMA.
     model = owners[0] if owners else None
     for outer in owners[1:]:
         if _has_untrained_copy(outer, trained):
@@ -87,6 +92,7 @@ def _has_untrained_copy(outer: nn.Module, trained: set[int]) -> bool:
     """
     if isinstance(outer, (*LISTS, nn.Sequential)):
         return False  # blocks look like copies of each other, and only some may be trained
+    # Only children with layers of their own count. Single layers often have equal shapes.
     networks = [child for child in outer.children() if list(child.children())]
     architectures = [
         _architecture_of(network) for network in networks if trained & _ids_in(network)

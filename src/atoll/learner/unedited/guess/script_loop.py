@@ -73,11 +73,13 @@ class ScriptLoop:
     """The nested loops around an optimizer step, as `read_loop` has found them."""
 
     loops: frozenset[ast.AST]
+    """The loops around the step, in all functions that were on the stack."""
     training_functions: frozenset[str]
     """The names of the functions that were on the stack at the step."""
-    num_steps: int | None
+    num_iterations: int | None
+    """How often the innermost loop's body runs in total; None if that is unknown."""
     lines: Mapping[CodeType, int]
-    """The line that each of these functions was executing."""
+    """The line that each function on the stack was executing at the step."""
 
     @property
     def has_ended(self) -> bool:
@@ -92,16 +94,23 @@ class ScriptLoop:
         return not any(self._may_train_again(*location) for location in _in_script(locations))
 
     def _may_train_again(self, frame: FrameType, number: int) -> bool:
-        """Whether a function that is at line `number` may still lead to an optimizer step."""
+        """Whether a function that is at line `number` may still lead to an optimizer step.
+
+        In the module's example, at `test(model)`: in epoch 13, the loop over epochs continues, so
+        yes. In epoch 14, it doesn't, and no call to `train` or `step` follows, so no.
+        """
         line = _line_at(frame.f_code, number)
         if line is None:
             return True  # without the source, we can't rule it out
         continuing = [loop for loop in line.loops if not _is_in_last_iteration(loop, frame)]
-        # Below the line that trains, a loop's last iteration has no step left. Above, it has one.
+        # First case: we are still inside one of the training loops. Its last iteration only counts
+        # if the line that trains is still ahead.
         is_below_step = number > self.lines.get(frame.f_code, 0)
-        if not self.loops.isdisjoint(continuing if is_below_step else line.loops):
+        loops_with_step_ahead = continuing if is_below_step else line.loops
+        if not self.loops.isdisjoint(loops_with_step_ahead):
             return True
-        # Is there still a call to a training function? A loop that continues repeats its body.
+        # Second case: a training function is called again, as for a second phase of training. If a
+        # loop around this line continues, all of its body is still ahead.
         first_ahead = continuing[0].lineno if continuing else number + 1
         return any(
             _name_of(call) in self.training_functions and _may_train(call, frame)
@@ -124,9 +133,9 @@ def read_loop() -> ScriptLoop | None:
     if not loops:
         return None
     training_functions = frozenset(["step", *(frame.f_code.co_name for frame, _ in locations)])
-    num_steps = math.prod(map(length_of, collections))
+    num_iterations = math.prod(map(length_of, collections))  # 0 if any length is unknown
     lines = {frame.f_code: number for frame, number in locations}
-    return ScriptLoop(frozenset(loops), training_functions, num_steps or None, lines)
+    return ScriptLoop(frozenset(loops), training_functions, num_iterations or None, lines)
 
 
 def _in_script(locations: Iterable[_Location]) -> list[_Location]:
@@ -149,6 +158,7 @@ def _nodes_in(file: str) -> list[ast.stmt | ast.expr]:
 
 @lru_cache(maxsize=1024)
 def _line_at(code: CodeType, number: int) -> _Line | None:
+    """Look up line `number` of a function in its source. None if the source can't be read."""
     in_file = _nodes_in(code.co_filename)
     if not in_file:
         return None
@@ -183,9 +193,11 @@ def _may_train(call: ast.Call, frame: FrameType) -> bool:
     except EVALUATION_ERRORS:
         return True
     if call.func.attr == "train":
+        # `nn.Module.train(mode)` only switches the mode. A trainer's `train` has no such argument.
         code = getattr(getattr(owner, "train", None), "__code__", None)
         return "mode" not in getattr(code, "co_varnames", ())
     is_schedule = any("Scheduler" in kind.__name__ for kind in type(owner).__mro__)
+    # The owner is None in `if scheduler: scheduler.step()`, if the script has no scheduler.
     return owner is not None and not is_schedule
 
 
@@ -207,7 +219,8 @@ def _collection_of(loop: ast.AST, frame: FrameType) -> object:
             return _value_of(source, frame)
         limits = [_value_of(limit, frame) for limit in source.args]
         if len(limits) > 1 and not isinstance(source.args[0], ast.Constant):
-            limits[0] = 0  # a script that resumes from a checkpoint mustn't shorten the run
+            # As in `range(start_epoch, epochs)`: resuming a checkpoint mustn't shorten the run.
+            limits[0] = 0
         return range(*limits)
     except EVALUATION_ERRORS:
         return None

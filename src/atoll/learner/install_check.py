@@ -1,0 +1,218 @@
+"""Detects a loop that overwrites merged weights, or whose steps don't change the model at all.
+
+An *install* writes a merged fragment (a group of tensors) into the model. If the loop trains its
+own copy of the weights, such as fp32 master weights, its next step undoes the install. So now and
+then we follow a few values through an install and the two steps after it. The second step shows how
+far an ordinary step moves them. Each value then casts a *vote* on whether it was overwritten.
+
+Suppose that an install moves a value from 1.00 to 1.50, and that the second step moves it by 0.01:
+
+    after the first step    1.49    it survived
+                            1.01    it was overwritten, from a copy that the install didn't reach
+                            1.00    if it also stays there, it is clipped or pruned: no vote
+
+A value only votes if the install moved it much further than a step does. Otherwise normal training
+could have moved it back. None of this waits for a GPU: the votes are read at a later step.
+
+`SpotChecks` (`spot_checks.py`) calls this. A *piece* is a range of a tensor that this process owns.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from random import Random
+
+import torch
+from torch import Tensor
+
+from atoll.learner.device_scalars import DeviceScalars
+from atoll.learner.distributed.division import Slice
+from atoll.learner.distributed.model_access import ModelAccess
+from atoll.learner.errors import LearnerOverError
+
+REST_STEPS = 16
+"""Steps to wait before following another install, unless the last one was overwritten."""
+NUM_PIECES, VALUES_PER_PIECE = 4, 1024
+"""How many slices of tensors are followed through an install, and about how many values of each."""
+FAR = 3.0
+"""A value votes if the install moved it this many times as far as a step does."""
+MIN_VOTES, OVERWRITTEN_SHARE = 8, 0.8
+"""A tensor counts as overwritten if this share of its votes say so."""
+STRIKES = 3
+"""The learner stops when a tensor was overwritten this many times in a row."""
+IDLE_CHECKS = 8
+"""The model counts as untrained if no value changed in this many checks in a row."""
+log = logging.getLogger("atoll.learner")
+
+
+@dataclass(slots=True)
+class _Followed:
+    """Values sampled from some pieces of a fragment, at four moments. Each list has a tensor for
+    each piece, and is empty until its moment has come.
+    """
+
+    fragment: int
+    pieces: Sequence[Slice]
+    before: list[Tensor]
+    """Before the install."""
+    installed: list[Tensor] = field(default_factory=list)
+    """After the install."""
+    stepped: list[Tensor] = field(default_factory=list)
+    """After the first step."""
+    start: list[Tensor] = field(default_factory=list)
+    """Before the second step. This equals `stepped`, unless there was another install between."""
+
+
+class InstallCheck:
+    """Follows one install at a time. Wrap each in `installing`. Call `stepped` after each step."""
+
+    def __init__(self, access: ModelAccess, has_optimizer: bool):
+        self._access = access
+        self._followed: _Followed | None = None
+        self._follow_from_step = 0
+        """No new install is followed before this step."""
+        self._num_followed = 0
+        """Seeds the random choice of pieces, without touching the script's random numbers."""
+        self._votes = DeviceScalars()
+        """The results of `_count_votes` that are on their way from the GPU."""
+        self._strikes = Counter[str]()
+        """For each tensor, how many of its followed installs in a row were overwritten."""
+        self._num_idle = 0
+        """How many checks in a row have found that the steps changed no value."""
+        self._has_optimizer = has_optimizer
+        self._is_optimizer_idle = has_optimizer
+        """Whether there is an optimizer, but it hasn't stepped since a change was last seen."""
+
+    def optimizer_stepped(self) -> None:
+        """Record that an optimizer that was passed to `join` has stepped."""
+        self._is_optimizer_idle = False
+
+    @contextmanager
+    def installing(self, fragment: int, step: int) -> Iterator[None]:
+        """Follow the install inside this block, if it is time to check one."""
+        followed = self._followed
+        if followed is None and step >= self._follow_from_step:
+            pieces = self._choose_pieces(fragment)
+            if pieces:
+                followed = _Followed(fragment, pieces, before=self._sample(pieces))
+        yield
+        if followed is not None and followed.fragment == fragment:
+            # This is the followed install, or another install of the same fragment. In that case,
+            # sample again, so that its change isn't taken for a step's.
+            followed.start = self._sample(followed.pieces)
+            if not followed.stepped:
+                followed.installed = followed.start
+            self._followed = followed
+
+    def stepped(self, step: int) -> None:
+        """Call this after each step. Raises LearnerOverError if a check fails."""
+        if self._followed is not None:
+            self._sample_after_step(self._followed, step)
+        for votes in self._votes.take():
+            self._check_overwritten(votes)
+            self._check_idle(votes)
+
+    def _sample_after_step(self, followed: _Followed, step: int) -> None:
+        """Sample the followed values. After the second step, count the votes."""
+        if self._access.refresh is not None:  # the tensors are copies, as of a JAX model's
+            self._access.refresh(self._access.names_in([followed.fragment]))
+        now = self._sample(followed.pieces)
+        if not followed.stepped:
+            followed.stepped = followed.start = now
+            return
+        self._votes.give(_count_votes(followed, now))
+        self._followed = None
+        self._follow_from_step = step + REST_STEPS
+
+    def _choose_pieces(self, fragment: int) -> list[Slice]:
+        """Choose which slices of a fragment's parameters to follow: suspects first, or else random
+        ones.
+        """
+        pieces = [
+            piece for piece in self._access.slices[fragment] if not piece.span.piece.is_buffer
+        ]
+        # Stay with a suspect until it is cleared.
+        suspects = [piece for piece in pieces if self._strikes[piece.name]]
+        self._num_followed += 1
+        if suspects:
+            return suspects[:NUM_PIECES]
+        return Random(self._num_followed).sample(pieces, min(NUM_PIECES, len(pieces)))
+
+    @torch.no_grad()
+    def _sample(self, pieces: Sequence[Slice]) -> list[Tensor]:
+        samples = []
+        for piece in pieces:
+            values = self._access.tensors[piece.name].flatten()[piece.start : piece.stop]
+            stride = len(values) // VALUES_PER_PIECE | 1  # odd, so that it visits every column
+            samples.append(values[::stride].to(self._access.device, torch.float32, copy=True))
+        return samples
+
+    def _check_overwritten(self, votes: Mapping[str, float]) -> None:
+        """Count a strike for each tensor whose install was overwritten. Raises at `STRIKES`."""
+        for name in [key.removesuffix(" votes") for key in votes if key.endswith(" votes")]:
+            num_votes = votes[f"{name} votes"]
+            if num_votes < MIN_VOTES:
+                continue
+            if votes[f"{name} overwritten"] < OVERWRITTEN_SHARE * num_votes:
+                del self._strikes[name]
+                continue
+            self._strikes[name] += 1
+            self._follow_from_step = 0  # check the very next install
+            if self._strikes[name] >= STRIKES:
+                raise LearnerOverError(
+                    f"{name} returned to its old values right after each of {STRIKES} merges, so "
+                    "this site undoes the other sites' training. Something writes its own copy "
+                    "of the weights into the model, such as an optimizer with fp32 master weights. "
+                    "Train the model's own parameters, or pass the copies as params=. "
+                    "With JAX, continue with the parameters that step() returns"
+                )
+
+    def _check_idle(self, votes: Mapping[str, float]) -> None:
+        """Warn or raise if the steps have changed no value in `IDLE_CHECKS` checks in a row."""
+        if any(count for key, count in votes.items() if key.endswith(" changed")):
+            self._num_idle = 0
+            self._is_optimizer_idle = self._has_optimizer
+            return
+        self._num_idle += 1
+        if self._num_idle == IDLE_CHECKS:
+            what = "the steps don't seem to change the model, so this site sends no training"
+            if self._is_optimizer_idle:
+                raise LearnerOverError(
+                    f"{what}. The optimizer that it joined with isn't taking steps: join with the "
+                    "model and the optimizer that the loop trains"
+                )
+            # This may be harmless: the learning rate is 0, there are no rewards yet, or only a few
+            # rows of an embedding are trained.
+            log.warning("%s. Is the learning rate 0, or does the loop train a copy?", what)
+
+
+def _count_votes(followed: _Followed, now: Sequence[Tensor]) -> dict[str, Tensor]:
+    """For each tensor, count the values that vote, the votes for "overwritten", and the values that
+    the two steps changed. The keys are "NAME votes", "NAME overwritten" and "NAME changed", because
+    `DeviceScalars` only carries flat groups of numbers.
+    """
+    counts = {}
+    samples = (followed.before, followed.installed, followed.stepped, followed.start, now)
+    for piece, before, installed, stepped, start, end in zip(
+        followed.pieces, *samples, strict=True
+    ):
+        step = (end - start).abs()  # the second step
+        # After the first step: the distances from the values before and after the install.
+        from_old = (stepped - before).abs()
+        from_new = (stepped - installed).abs()
+        # Estimate a step's size generously: the largest of this value's second step, the RMS of
+        # all values' second steps, and this value's first step, from wherever that began.
+        rms_step = step.square().mean().sqrt()
+        first_step = from_old.minimum(from_new)
+        usual_step = step.maximum(rms_step).maximum(first_step)
+        has_moved_far = (installed - before).abs() > FAR * usual_step
+        is_free = from_old + step > 0  # a clipped or pruned value stays exactly at its old value
+        votes = has_moved_far & is_free
+        counts[f"{piece.name} votes"] = votes.sum()
+        counts[f"{piece.name} overwritten"] = (votes & (from_old < from_new)).sum()
+        counts[f"{piece.name} changed"] = (from_new + step).count_nonzero()
+    return counts
